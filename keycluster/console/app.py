@@ -22,7 +22,7 @@ from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, parse_fields, read_form
 from keycluster.console.login import Login
 from keycluster.console.page import Handler, Page, PageRoute, Section
-from keycluster.console.regions import ROUTE_PREFIX, path_in, without_region
+from keycluster.console.regions import ROUTE_PREFIX, without_region
 from keycluster.console.review_jobs import ReviewJobs
 from keycluster.console.security import SecurityMiddleware, tokens_match
 from keycluster.console.sessions import Session, Sessions
@@ -108,9 +108,9 @@ class Dispatcher:
         if region is not None and region not in self._regions:
             handler, region = _no_such_page, None
         if (session := await self._session(request, token, region)) is None:
-            return _to_login(request, region, has_ended=bool(token) and not self._sessions.find(token))
-        if "region" not in request.path_params and request.method != "POST" and handler is not _no_such_page:
-            return RedirectResponse(path_in(session.region.name, _target(request)), 303)
+            return _to_login(
+                request, region, has_ended=bool(token) and not self._sessions.find(token, is_activity=False)
+            )
         page = Page(request, session, self._settings, self._navigation)
         failure = TOO_SLOW
         try:
@@ -149,13 +149,10 @@ async def _run(handler: Handler, page: Page) -> Response:
     return await handler(page)
 
 
-def _target(request: Request) -> str:
-    return b"?".join(filter(None, [request.scope["raw_path"], request.scope["query_string"]])).decode("latin-1")
-
-
 def _to_login(request: Request, region: str | None, *, has_ended: bool) -> Response:
     if "x-fragment" in request.headers:
         return Response(status_code=401)
-    target = without_region(_target(request))
+    target = b"?".join(filter(None, [request.scope["raw_path"], request.scope["query_string"]])).decode("latin-1")
+    target = without_region(target)
     wanted = target if request.method == "GET" and target != "/" else None
     return RedirectResponse(url("/login", next=wanted, region=region, ended="1" if has_ended else None), 303)

@@ -1,13 +1,15 @@
 """Formats values for pages, links and shell commands. Templates have all of these as filters or functions."""
 
+import hashlib
 import json
-import shlex
 import time
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote, urlencode
 
 import msgspec
+
+from keycluster.client.command_lines import cli as cli  # noqa: PLC0414
 
 UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 MISSING: Final = "\N{EN DASH}"
@@ -20,32 +22,9 @@ def url(path: str, /, *segments: object, **query: object) -> str:
     return f"{joined}?{encoded}" if encoded else joined
 
 
-def cli(*arguments: object, **options: object) -> str:
-    """Builds a `keycluster` command that is safe to paste into a shell: `cli("key", "create", description=text)`.
-
-    An option is left out if it is None, False or empty, is a flag if it is True, and is repeated for a list.
-    """
-    words = ["keycluster", *(_shell_word(str(argument)) for argument in arguments)]
-    for name, given in options.items():
-        flag = "--" + name.rstrip("_").replace("_", "-")
-        for value in given if isinstance(given, list | tuple) else [given]:
-            if value is True:
-                words.append(flag)
-            elif value is not None and value is not False and value != "":
-                separator = "=" if str(value).startswith("-") else " "  # Or it would be read as another option.
-                words.append(f"{flag}{separator}{_shell_word(str(value))}")
-    return " ".join(words)
-
-
-def _shell_word(text: str) -> str:
-    """Quotes a word. Control characters are escaped, because a terminal acts on them when they are pasted."""
-    if text.isprintable():
-        return shlex.quote(text)
-    escaped = (
-        char if char.isprintable() and char not in "'\\!" else "".join(f"\\x{byte:02x}" for byte in char.encode())
-        for char in text
-    )
-    return f"$'{''.join(escaped)}'"
+def fingerprint(value: object) -> str:
+    """Hashes plain values or dataclasses, so that a form can refer to the state that it showed."""
+    return hashlib.sha256(json.dumps(msgspec.to_builtins(value)).encode()).hexdigest()[:32]
 
 
 def timestamp(moment: float | None, pattern: str = "%Y-%m-%d %H:%M:%S UTC") -> str:

@@ -28,6 +28,15 @@ class Fields:
     def __contains__(self, name: str) -> bool:
         return any(key == name for key, _ in self.pairs)
 
+    @property
+    def characters(self) -> int:
+        return sum(len(key) + len(value) for key, value in self.pairs)
+
+    def over(self, others: "Fields") -> "Fields":
+        """Returns these fields, and those of `others` that have another name."""
+        names = {key for key, _ in self.pairs}
+        return Fields([*self.pairs, *(pair for pair in others.pairs if pair[0] not in names)])
+
     def all(self, name: str) -> list[str]:
         """Returns each value of a repeated field, such as a group of checkboxes."""
         return [value for key, value in self.pairs if key == name]

@@ -1,13 +1,23 @@
 """The name, state and tabs that all pages of one key show (templates/keys/base.html)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from keycluster.client import errors
+from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.operations import KeyMetadata
 from keycluster.console.failures import Failure, attempt_all
 from keycluster.console.page import Page
+from keycluster.console.permissions import Permissions, permissions
 
 ALIASES_MAX = 50  # A key's limit.
+KEY_ACTIONS: Final = (
+    *("kms:EnableKey", "kms:DisableKey", "kms:ScheduleKeyDeletion", "kms:CancelKeyDeletion", "kms:ReplicateKey"),
+    *("kms:UpdateKeyDescription", "kms:TagResource", "kms:UntagResource", "kms:PutKeyPolicy", "kms:GetPublicKey"),
+    *("kms:CreateAlias", "kms:UpdateAlias", "kms:DeleteAlias", "kms:CreateGrant", "kms:RevokeGrant"),
+    *("kms:EnableKeyRotation", "kms:DisableKeyRotation", "kms:RotateKeyOnDemand"),
+    *("kms:GetParametersForImport", "kms:ImportKeyMaterial"),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +28,7 @@ class KeyHeader:
     failure: Failure | None
     aliases: tuple[str, ...]
     aliases_failure: Failure | None
+    may: Permissions = field(default_factory=Permissions)
 
     @property
     def name(self) -> str:
@@ -27,8 +38,10 @@ class KeyHeader:
 async def load_key_header(page: Page) -> KeyHeader:
     """Describes the key in the page's path. Raises NotFoundException if it doesn't exist."""
     key_id = page.path["key_id"]
-    described, aliases = await attempt_all(
-        page.client.describe_key(key_id=key_id), page.client.list_aliases(key_id=key_id, limit=ALIASES_MAX)
+    described, aliases, may = await attempt_all(
+        page.client.describe_key(key_id=key_id),
+        page.client.list_aliases(key_id=key_id, limit=ALIASES_MAX),
+        permissions(page, *KEY_ACTIONS, on=key_id),
     )
     if described.failure is not None and described.failure.status == 404:
         raise errors.NotFoundException(described.failure.message)
@@ -38,4 +51,11 @@ async def load_key_header(page: Page) -> KeyHeader:
         described.failure,
         tuple(alias.alias_name for alias in aliases.value.aliases) if aliases.value else (),
         aliases.failure,
+        may.value or Permissions(),
     )
+
+
+async def key_facts(page: Page) -> list[tuple[str, str]]:
+    """Returns the aliases of the key in the page's path, by which the user recognises it in a review."""
+    listed = await if_allowed(page.client.list_aliases(key_id=page.path["key_id"], limit=ALIASES_MAX))
+    return [("Aliases", ", ".join(each.alias_name for each in listed.aliases))] if listed and listed.aliases else []

@@ -2,14 +2,12 @@
 
     SECTION = Section("Keys", "/keys", icon="key", order=20)
 
-    @SECTION.post("/keys/{key_id}/disable")
-    async def disable(page: Page) -> Response:
-        key_id = page.path["key_id"]
-        await page.client.disable_key(key_id=key_id)
-        return page.redirect(url("/keys", key_id), "The key is disabled.", cli("key", "disable", key_id))
+    @SECTION.get("/keys/{key_id}")
+    async def show(page: Page) -> Response:
+        return page.render("keys/overview.html", key=await page.client.describe_key(key_id=page.path["key_id"]))
 
 A handler runs only for a logged-in user, and for a POST only with the session's CSRF token. If it raises a
-`KeyclusterError` or `BadInput`, the user gets an error page. A GET handler must not change anything.
+`KeyclusterError` or `BadInput`, the user gets an error page. It must not change anything: changes.py does that.
 
 Routes, links and redirects are written without a region. `render` and `redirect` add it (regions.py).
 """
@@ -39,6 +37,7 @@ class PageRoute:
     method: str
     path: str
     handler: Handler
+    is_change: bool = False
 
 
 @dataclass(slots=True)
@@ -57,6 +56,7 @@ class Section:
         return self._route("GET", path)
 
     def post(self, path: str) -> Callable[[H], H]:
+        """Registers a handler that changes nothing, but whose input must stay out of URLs."""
         return self._route("POST", path)
 
     def _route(self, method: str, path: str) -> Callable[[H], H]:
@@ -77,6 +77,8 @@ class Page:
     navigation: Sequence[Section]
     query: Fields = field(default_factory=Fields)
     form: Fields = field(default_factory=Fields)
+    failure: Failure | None = None
+    """The reason why the submitted form of a change was rejected."""
 
     @property
     def client(self) -> KeyClient:
@@ -102,6 +104,10 @@ class Page:
         return without_region(self.request.scope["path"])
 
     @property
+    def location_url(self) -> str:
+        return url("", *self.location.split("/")[1:])
+
+    @property
     def is_fragment(self) -> bool:
         """Whether console.js requests a part of a page, for `ui.lazy` or `ui.live`."""
         return "x-fragment" in self.request.headers
@@ -109,7 +115,7 @@ class Page:
     def with_query(self, **changes: object) -> str:
         """Returns this page's URL with some query parameters replaced. None removes one."""
         kept = {name: self.query.all(name) for name, _ in self.query.pairs}
-        return url("", *self.location.split("/")[1:], **(kept | changes))
+        return url(self.location_url, **(kept | changes))
 
     def take_notice(self) -> Notice | None:
         notice, self.session.notice = self.session.notice, None
@@ -117,11 +123,9 @@ class Page:
 
     def render(self, template: str, /, *, failure: Failure | None = None, **values: object) -> Response:
         """Renders a template. A `failure` sets the status, and base.html shows it above the content."""
+        failure = self.failure or failure
         content = templates().get_template(template).render(page=self, failure=failure, **values)
         return HTMLResponse(html_in(self.region, content), 200 if failure is None else failure.status)
 
-    def redirect(self, location: str, notice: str = "", command: str = "") -> Response:
-        """Ends a successful POST. The next page shows the notice and the equivalent CLI command."""
-        if notice:
-            self.session.notice = Notice(notice, command)
+    def redirect(self, location: str) -> Response:
         return RedirectResponse(path_in(self.region, location), 303)

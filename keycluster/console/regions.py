@@ -1,4 +1,4 @@
-"""Puts the region into URLs and CLI commands.
+"""Puts the region into URLs.
 
 Related multi-Region keys have the same id, and so may users and aliases. A URL without its region could therefore act
 on another resource than the page showed. Pages write paths without a region, and `Page` passes all of its output
@@ -29,9 +29,3 @@ def without_region(path: str) -> str:
 def html_in(region: str, html: str) -> str:
     """Applies `path_in` to all links, forms and fragments of a rendered template."""
     return _URL_ATTRIBUTE.sub(lambda found: found[1] + path_in(region, found[2]), html)
-
-
-def command_in(region: str, command: str) -> str:
-    """Adds `--region` to a `keycluster` command, unless it already begins with one."""
-    program, _, rest = command.partition(" ")
-    return command if program != "keycluster" or rest.startswith("--region ") else f"{program} --region {region} {rest}"

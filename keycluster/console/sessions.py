@@ -16,6 +16,7 @@ from keycluster.client import errors, system
 from keycluster.client.endpoints import Credentials, Endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
+from keycluster.console.drafts import Drafts
 from keycluster.console.settings import RegionAddress, Settings
 
 SESSIONS_MAX: Final = 500
@@ -47,6 +48,8 @@ class Notice:
 
     text: str
     command: str = ""
+    tone: str = "ok"
+    detail: str = ""
 
 
 @dataclass(slots=True, repr=False)
@@ -60,6 +63,7 @@ class Session:
     last_used: float
     csrf_token: str = field(default_factory=secrets.token_urlsafe)
     notice: Notice | None = None
+    drafts: Drafts = field(default_factory=Drafts)
 
     @property
     def expires_unix(self) -> float:
@@ -170,12 +174,15 @@ class Sessions:
         return None
 
     def find(self, token: str, *, is_activity: bool = True, region: str | None = None) -> Session | None:
-        """Returns a cookie's live session in a region, by default its first. Activity restarts the idle timeout."""
-        found = (self._sessions[key] for key in self._keys_of(token) if region in (None, key[1]))
-        session = next((each for each in found if not self._has_expired(each)), None)
-        if session is not None and is_activity:
-            session.last_used = system.machine_seconds()
-        return session
+        """Returns a cookie's live session in a region, by default its first.
+
+        Activity restarts the idle timeout in all regions. If they expired in turns, two unattended tabs would keep
+        logging each other in.
+        """
+        live = [each for key in self._keys_of(token) if not self._has_expired(each := self._sessions[key])]
+        for each in live if is_activity else ():
+            each.last_used = system.machine_seconds()
+        return next((each for each in live if region in (None, each.region.name)), None)
 
     def _keys_of(self, token: str) -> list[_Key]:
         browser = digest(token)
@@ -194,10 +201,12 @@ class Sessions:
             await session.client.aclose()
 
     async def run(self) -> None:
-        """Drops expired sessions with their credentials, and all sessions when it is cancelled."""
+        """Drops expired drafts and sessions with their credentials, and all sessions when it is cancelled."""
         try:
             while True:
                 await trio.sleep(SWEEP_S)
+                for each in self._sessions.values():
+                    each.drafts.expire(system.machine_seconds())
                 for key in [key for key, session in self._sessions.items() if self._has_expired(session)]:
                     await self._close(key)
         finally:

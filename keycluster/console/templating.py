@@ -1,6 +1,7 @@
 """The Jinja environment, and the static files that pages link to."""
 
 import hashlib
+import secrets
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
@@ -8,6 +9,7 @@ from typing import Final
 
 import jinja2
 
+from keycluster.client import command_lines
 from keycluster.console import charts, formatting, regions
 
 MEDIA_TYPES: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -52,13 +54,15 @@ def templates() -> jinja2.Environment:
         plural=formatting.plural,
         size=formatting.size,
         resource=formatting.resource,
+        fingerprint=formatting.fingerprint,
         pretty_json=formatting.pretty_json,
     )
     environment.globals.update(
         url=formatting.url,
         cli=formatting.cli,
         path_in=regions.path_in,
-        command_in=regions.command_in,
+        command_in=command_lines.command_in,
+        new_form_id=secrets.token_urlsafe,
         static=lambda name: static_files()[name].url,
         column_chart=charts.column_chart,
     )

@@ -7,7 +7,10 @@ import shlex
 
 import pytest
 
+from keycluster import KeyClient
 from keycluster.cli.tree import build_parser
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.console.crawler import HOSTILE, MARK, ROUTES, crawl, fill_account, route_of
 from tests.support.console.site import console_site
 from tests.support.policy_region import allow
@@ -72,6 +75,20 @@ def test_every_link_form_and_command_names_its_region(read_views):
             assert command.startswith("keycluster --region us-east-1 ") or " PLACE" in command, view
 
 
+def test_reading_pages_and_reviews_changes_nothing(full, monkeypatch):
+    """Links lead to every kind of review, so this also runs their plans."""
+    called, real = set(), KeyClient._call
+
+    def recording(client, operation, request, timeout):
+        called.add(operation.name)
+        return real(client, operation, request, timeout)
+
+    monkeypatch.setattr(KeyClient, "_call", recording)
+    list(crawl(full.log_in(full.operator.root), write=False))
+    assert {"DescribeKey", "iam:GetUser"} <= called
+    assert [name for name in called if OPERATIONS[name].plane is Plane.WRITE] == []
+
+
 def test_hostile_strings_stay_text_on_every_page(full):
     """Runs last, because it submits every form, also those that delete."""
     visited, shown, parser = set(), set(), build_parser()
@@ -97,5 +114,6 @@ def test_hostile_strings_stay_text_on_every_page(full):
                     assert parser.parse_known_args(words[1:])[0].run
             if HOSTILE in view.dom.raw_text:
                 shown.add(view.path.split("/")[1])
+    visited |= {("GET", path) for method, path in filter(None, visited) if method == "POST"}  # Its form or review.
     assert set(ROUTES) - visited == set()
     assert shown >= {"keys", "audit", "key-stores"}

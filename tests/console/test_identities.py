@@ -24,14 +24,16 @@ def test_a_newcomer_gives_a_user_access_to_a_key_and_takes_it_away(site, browser
     browser.get("/keys/new").submit("Create key", alias="app")
     user = checked(checked(browser.get("/identities")).submit("Create user", name="-alice"))
     *_, key_id, secret = [
-        each.all("code")[0].text for each in checked(user.submit("Create access key")).dom.all(css_class="copyable")
+        each.all("code")[0].text
+        for each in checked(user.follow("Create access key").confirm()).dom.all(css_class="copyable")
     ]
     assert secret not in browser.get(user.path).response.text
     alice = site.client(Credentials(key_id, secret))
 
     denied = checked(user.follow("Check access").submit("Explain", action="Encrypt", resource="alias/app"))
     assert "Denied" in denied.text
-    user = checked(denied.follow("Add a policy").submit("Give access"))
+    user = checked(denied.follow("Add a policy").submit("Give access").confirm())
+    assert "Checked: user/-alice has this access" in user.text
     alice.encrypt(key_id="alias/app", plaintext=b"x")
     assert "already has" in checked(user.follow("Add policy").submit("Give access", key="*"), 400).text
     allowed = checked(denied.submit("Explain"))
@@ -39,7 +41,7 @@ def test_a_newcomer_gives_a_user_access_to_a_key_and_takes_it_away(site, browser
 
     broken = checked(user.follow("Edit").submit("Save policy", document="{oops"), 400)
     assert "{oops" in broken.text
-    user = checked(broken.submit("Save policy", document=policy(deny("kms:*"))))
+    user = checked(broken.submit("Save policy", document=policy(deny("kms:*"))).confirm())
     with pytest.raises(errors.AccessDeniedException):
         alice.encrypt(key_id="alias/app", plaintext=b"x")
     confirmation = checked(user.follow("Deactivate"))
@@ -58,15 +60,16 @@ def test_a_managed_policy_reaches_a_user_through_a_group(site, account, browser)
     form = checked(browser.get("/identities/policies")).follow("Create policy")
     checked(form.submit("Save policy", policy_name="list", document=policy(allow("kms:ListKeys"))))
     group = checked(browser.get("/identities/groups").submit("Create group", name="team"))
-    group = checked(checked(group.submit("Attach", policy="list")).submit("Add user", user="alice"))
+    group = checked(checked(group.submit("Attach", policy="list")).confirm())
+    group = checked(checked(group.submit("Add user", user="alice")).confirm())
     alice.list_keys()
     assert checked(group.follow("list")).rows("Used by") == [["team", "Group"]]
     explained = checked(browser.get("/identities/explain", principal="user/alice", action="kms:ListKeys"))
     assert "through group team" in explained.text
-    assert checked(group.follow("alice").submit("Remove")).rows("Groups") == []
+    assert checked(group.follow("alice").follow("Remove").confirm()).rows("Groups") == []
     with pytest.raises(errors.AccessDeniedException):
         alice.list_keys()
-    assert checked(group.submit("Detach")).rows("Managed policies") == []
+    assert checked(group.follow("Detach").confirm()).rows("Managed policies") == []
     assert checked(browser.get("/identities/policies").follow("Show AWS managed")).rows("Policies")
 
 

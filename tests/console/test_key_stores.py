@@ -58,10 +58,10 @@ def test_a_store_is_disconnected_and_connected(tmp_path):
         assert ["Service users", "1", "1"] in store.rows("Objects in the HSMs")
         checked(key.follow("Try").submit("Encrypt", message="x"))
         confirmation = checked(store.follow("Disconnect"))
-        assert dict(confirmation.rows("Keys"))["alias/in-hsm"].startswith("Encrypt")
+        assert "Last use Encrypt with alias/in-hsm" in confirmation.text
         store = wait_for(checked(confirmation.submit("Disconnect")), "Disconnected")
         assert ["alias/in-hsm", "Unavailable", ""] in store.rows("Keys")
         assert {row[-1] for row in store.rows("HSMs")} == {"Unknown"}
         assert "alias/in-hsm" in checked(store.follow("Search all").submit("Search", state="Unavailable")).text
-        store = wait_for(checked(store.submit("Connect")), "Connected")
+        store = wait_for(checked(store.follow("Connect").confirm()), "Connected")
         assert ["alias/in-hsm", "Enabled", ""] in store.rows("Keys")

@@ -1,12 +1,18 @@
 """The list of keys, and the pages of one key."""
 
+import hmac
+import os
+
 import pytest
+from cryptography.hazmat.primitives.serialization import load_der_public_key, load_pem_public_key
 
 from keycluster import Tag
+from keycluster.client import last_use
 from keycluster.console.pages import keys
 from tests.support.console.commands import checked
 from tests.support.policy_region import allow
 from tests.support.region.delivered_events import delivered
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +43,7 @@ def test_a_keys_life(site, account, browser):
         return account.client.describe_key(key_id="alias/app").key_metadata.key_state
 
     view = checked(view.submit("Add tag", tag_key="-a", tag_value="b"))
-    view = checked(view.submit("Remove tag team"))
+    view = checked(view.follow("Remove tag team").confirm())
     view = checked(view.submit("Save description", description="-new"))
     view = checked(view.submit("Add alias", alias="alias/second"))
     assert (view.rows("Tags"), len(view.rows("Aliases"))) == ([["-a", "b", "Remove"]], 2)
@@ -47,7 +53,7 @@ def test_a_keys_life(site, account, browser):
 
     view = checked(view.follow("Key material").submit("Turn on", days="90"))
     assert "Every 90 days" in view.text
-    view = checked(checked(checked(view.submit("Turn off")).follow("Rotate now")).submit("Rotate key"))
+    view = checked(checked(checked(view.follow("Turn off").confirm()).follow("Rotate now")).submit("Rotate key"))
     assert [row[1] for row in view.rows("Rotation history")] == ["Non current", "Current"]
 
     assert "None since" in view.follow("Disable").text
@@ -58,7 +64,7 @@ def test_a_keys_life(site, account, browser):
     assert state() == "Enabled"
     view = checked(confirmation.submit("Disable key"))
     assert state() == "Disabled"
-    confirmation = checked(checked(view.submit("Enable")).follow("Schedule deletion"))
+    confirmation = checked(checked(view.follow("Enable").confirm()).follow("Schedule deletion"))
     assert confirmation.submit("Schedule deletion", days="1").status == 400
     view = checked(confirmation.submit("Schedule deletion", days="7"))
     assert "will be deleted in 7 days" in view.text
@@ -84,7 +90,7 @@ def test_imported_and_multi_region_keys(browser):
     checked(view.follow("Key material"))
     view = create(browser, multi_region="on")
     assert [row[1] for row in view.rows("Regions")] == ["Primary"]
-    assert "link" in checked(view.submit("Replicate", replica_region="eu-west-1"), 400).text
+    assert "link" in checked(view.follow("Replicate").submit("Review", replica_region="eu-west-1").confirm(), 400).text
 
 
 def test_searches_and_pages(account, browser, monkeypatch):
@@ -141,8 +147,71 @@ def test_a_grant_gives_access_until_it_is_revoked(site, account, browser):
     assert (
         "at least one" in checked(key.follow("Grants").submit("Create grant", grantee="alice", operation=[]), 400).text
     )
-    view = checked(key.follow("Grants").submit("Create grant", grantee="user/alice", context="a=b"))
+    view = checked(key.follow("Grants").submit("Create grant", grantee="user/alice", context="a=b").confirm())
+    assert "Checked: user/alice has this access" in view.text
     assert user.post(f"{key.path}/try", message="x", context="a=b").status == 200
     assert user.post(f"{key.path}/try", message="x").status == 403
     assert "No grants" in checked(checked(view.follow("Revoke")).submit("Revoke grant")).text
     assert user.post(f"{key.path}/try", message="x", context="a=b").status == 403
+
+
+def test_keys_are_sorted_and_filtered_by_last_use(site, account, browser, monkeypatch):
+    monkeypatch.setattr(keys, "KEYS_PER_PAGE", 2)
+    for name in ("never", "old", "new"):
+        create(browser, alias=name)
+    account.client.encrypt(key_id="alias/old", plaintext=b"x")
+    first = account.client.get_key_last_usage(key_id=account.client.describe_key(key_id="alias/old").key_metadata.arn)
+    new = account.client.describe_key(key_id="alias/new").key_metadata.arn
+
+    def is_newer():
+        account.client.encrypt(key_id=new, plaintext=b"x")
+        return account.client.get_key_last_usage(key_id=new).key_last_usage.timestamp > first.key_last_usage.timestamp
+
+    def names(view):
+        return [row[0].split()[0].removeprefix("alias/") for row in checked(view).rows("Keys")]
+
+    wait_for(is_newer)
+    view = browser.get("/keys").submit("Search", sort="oldest-use")
+    assert (names(view), names(view.follow("Next page"))) == (["never", "old"], ["new"])
+    assert names(view.submit("Search", use="used 1", sort="newest-use")) == ["new", "old"]
+    assert names(view.submit("Search", use="unused 30")) == []
+    blind = site.log_in(account.user("blind", allow("kms:ListKeys"))).get("/keys", use="unused 30")
+    assert "The last use of 3 keys is unknown" in blind.warnings[0]
+    monkeypatch.setattr(last_use, "DAY_S", 0)
+    assert len(names(view.submit("Search", use="unused 30"))) == 2
+    monkeypatch.setattr(keys, "SORTED_SEARCH_S", 0)
+    assert "isn't finished" in view.submit("Search", use="unused 30").warnings[0]
+
+
+def test_a_public_key_is_downloaded(account, browser):
+    view = create(browser, type="ECC_NIST_P256 SIGN_VERIFY")
+    der = account.client.get_public_key(key_id=view.path.rpartition("/")[2]).public_key
+    assert view.follow("Download DER").response.content == der
+    assert load_pem_public_key(view.follow("Download PEM").response.content) == load_der_public_key(der)
+    assert "Download" not in create(browser).text
+
+
+def test_material_is_imported_and_never_shown(account, browser):
+    secret = os.urandom(32)
+    form = create(browser, type="HMAC_256 GENERATE_VERIFY_MAC", material="EXTERNAL").follow("Import material")
+    wrong = checked(form.submit("Review", material=secret.hex()[:40], encoding="hex"), 400)
+    assert "has 20" in wrong.text
+    assert "Encoding is required" in form.submit("Review", material=secret.hex()).text
+    review = checked(form.submit("Review", material=secret.hex(), encoding="hex", days="365"))
+    assert "stops working in 365 days" in review.warnings[0]
+    done = checked(review.confirm())
+    for view in (wrong, review, done):
+        assert secret.hex()[:40] not in f"{view.response.url}{view.response.text}"
+    mac = account.client.generate_mac(key_id=done.path.split("/")[2], message=b"x", mac_algorithm="HMAC_SHA_256").mac
+    assert mac == hmac.digest(secret, b"x", "sha256")
+
+
+def test_an_alias_is_moved_only_from_the_key_that_the_page_showed(account, browser):
+    old, new, third = (create(browser, alias=name).path.rpartition("/")[2] for name in ("app", "next", "third"))
+    review = checked(browser.get(f"/keys/{old}").follow("Move").submit("Review", target="alias/next"))
+    assert f"alias update alias/app {old}" in review.text
+    account.client.update_alias(alias_name="alias/app", target_key_id=third)
+    assert "doesn't name this key" in review.confirm().text
+    account.client.update_alias(alias_name="alias/app", target_key_id=old)
+    assert checked(review.confirm()).path == f"/keys/{new}"
+    assert account.client.describe_key(key_id="alias/app").key_metadata.key_id == new

@@ -2,9 +2,13 @@
 
 import pytest
 
-from keycluster import Credentials
+from keycluster import Credentials, Tag
+from keycluster.client import system
+from keycluster.console import sessions
 from tests.support.console.commands import checked
+from tests.support.console.site import console_site
 from tests.support.console.two_regions import EU, US, two_regions
+from tests.support.policy_region import allow, deny, policy
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +27,7 @@ def browser(pair):
 def test_a_page_acts_on_its_own_region_after_another_tab_has_switched(pair, browser):
     key = pair.replicated_key()
     first_tab = browser.get(f"/keys/{key}")
-    assert first_tab.response.url.path == f"/r/{US}/keys/{key}"
-    assert f"arn:aws:kms:{EU}" in first_tab.follow(EU).follow(key).dom.all(css_class="subtitle")[0].text
+    assert f"arn:aws:kms:{EU}" in browser.get("/keys").follow(EU).follow(key).dom.all(css_class="subtitle")[0].text
     confirmation = checked(first_tab.follow("Disable"))
     assert confirmation.commands[0] == f"keycluster --region {US} key disable {key}"
     confirmation.submit("Disable key")
@@ -32,6 +35,26 @@ def test_a_page_acts_on_its_own_region_after_another_tab_has_switched(pair, brow
         "Disabled",
         "Enabled",
     ]
+
+
+def test_a_replica_gets_the_primarys_policy_tags_and_description(pair, browser):
+    text = policy(allow("kms:*", pair.site.operator.id), deny("kms:Decrypt", "*"))
+    tags = (Tag(tag_key="a=b", tag_value="c"),)
+    key = pair.us.create_key(multi_region=True, policy=text, tags=tags, description="cards").key_metadata.key_id
+    form = checked(browser.get(f"/keys/{key}").follow("Replicate"))
+    assert "default key policy" in form.submit("Review", policy="").warnings[0]
+    assert "differs from the primary's" in form.submit("Review", policy=text.replace("Decrypt", "Sign")).warnings[0]
+    assert "tags differ" in form.submit("Review", tags="").warnings[0]
+    assert "kms:Decrypt" in browser.post(f"/keys/{key}/replicate", replica_region=EU).text
+    review = checked(form.submit("Review"))
+    assert review.warnings == []
+    assert not pair.us.describe_key(key_id=key).key_metadata.multi_region_configuration.replica_keys
+    view = checked(review.confirm())
+    pair.wait_for_replica(key)
+    assert pair.eu.get_key_policy(key_id=key).policy == text
+    assert pair.eu.list_resource_tags(key_id=key).tags == tags
+    assert "cards" in view.follow(EU).text
+    assert f"related keys in {EU} have the same material" in view.follow("Disable").warnings[0]
 
 
 def test_a_form_of_one_region_is_refused_by_another(pair, browser):
@@ -56,8 +79,24 @@ def test_a_region_that_doesnt_know_the_access_key_asks_for_one_and_the_other_tab
     assert [browser.get(f"/r/{each}/keys").path for each in (US, EU)] == ["/login", "/login"]
 
 
+def test_a_tab_in_one_region_keeps_the_others_session_and_fragments_keep_none(pair, monkeypatch):
+    clock = [system.machine_seconds()]
+    monkeypatch.setattr(sessions, "system", type("Clock", (), {"machine_seconds": lambda: clock[0]}))
+    with console_site(pair.site.region, idle_s=100) as own:
+        browser = own.log_in(own.operator.root)
+        browser.get(f"/r/{EU}/keys")
+        clock[0] += 90
+        browser.get(f"/r/{US}/keys")
+        statuses = []
+        for _ in range(2):
+            clock[0] += 90
+            statuses += [browser.fragment(f"/r/{each}/overview/account").status for each in (EU, US)]
+        assert statuses == [200, 200, 401, 401]
+
+
 def test_released_urls_and_unknown_regions(browser):
     assert browser.post("/region", region=EU).response.url.path == f"/r/{EU}/"
     assert browser.get(f"/r/{EU}").response.url.path == f"/r/{EU}/"
-    assert browser.get("/keys", q="a").response.url.raw_path == f"/r/{US}/keys?q=a".encode()
+    released = browser.http.get("/keys", follow_redirects=False)
+    assert (released.status_code, f'href="/r/{US}/keys/new"' in released.text) == (200, True)
     assert browser.get("/r/nowhere-1/keys").status == 404

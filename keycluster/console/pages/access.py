@@ -1,14 +1,16 @@
 """The pages "Who can use this key" and "Key policy"."""
 
-import hashlib
 from collections import Counter
 from dataclasses import dataclass
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from starlette.responses import Response
 
 from keycluster.client import access_reports
 from keycluster.client.access_paths import OUTSIDE, AccessPath
+from keycluster.client.impacts import Impact
+from keycluster.client.last_use import if_allowed
 from keycluster.client.recent_calls import recent_calls
 from keycluster.cluster.authorisation.policy_problems import located, statement_lines
 from keycluster.cluster.wire.access import (
@@ -20,7 +22,9 @@ from keycluster.cluster.wire.access import (
     Statement,
 )
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
-from keycluster.console.failures import Failure, Outcome, attempt, failure_of
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.failures import attempt
 from keycluster.console.formatting import cli, pretty_json, resource, url
 from keycluster.console.key_header import KeyHeader, load_key_header
 from keycluster.console.page import Page, Section
@@ -195,78 +199,73 @@ def _rows(report: access_reports.KeyAccessReport) -> list[Row]:
     return sorted(rows, key=lambda row: row.entry.type not in OUTSIDE)
 
 
-@SECTION.get("/keys/{key_id}/policy")
 async def show_policy(page: Page) -> Response:
-    current = await attempt(_current_policy(page))
-    if current.failure is not None and not current.failure.is_denied:
+    """Shows the editor. After a failure it has the user's text again."""
+    current, problem = await attempt(_current_policy(page)), None
+    if page.failure is not None:
+        text = page.form.raw("policy")
+        if page.failure.code == MalformedPolicyDocumentException.__name__:
+            problem = located(text, MalformedPolicyDocumentException(page.failure.message))
+    elif current.failure is not None and not current.failure.is_denied:
         return page.render("error.html", failure=current.failure)
-    text = current.value or ""
-    return await _editor(
-        page, current, text if "\n" in text else pretty_json(text), _digest(text), failure=current.failure
+    else:
+        stored = current.value or ""
+        text = stored if "\n" in stored else pretty_json(stored)
+    values = await _editor(page, current.value, text) | {"problem": problem}
+    return page.render("access/policy.html", failure=current.failure, change=None, **values)
+
+
+@change(SECTION, "/keys/{key_id}/policy", form=show_policy)
+async def edit_policy(page: Page) -> Change:
+    """The review is the editor with a preview."""
+    key_id, text = page.path["key_id"], page.form.raw("policy")
+    current = await if_allowed(_current_policy(page))
+
+    async def values() -> dict[str, object]:
+        return await _editor(page, current, text) | await _preview(page, text)
+
+    return Change(
+        "Save policy",
+        Impact(target=f"key {key_id}", effect="The new policy replaces the current one.", state=current),
+        cli("key", "put-policy", key_id, "policy.json"),
+        partial(page.client.put_key_policy, key_id=key_id, policy=text),
+        Done(url("/keys", key_id, "policy"), "The key policy is saved."),
+        document=text,
+        template="access/policy.html",
+        values=values,
     )
 
 
-@SECTION.post("/keys/{key_id}/policy")
-async def edit_policy(page: Page) -> Response:
-    """Previews or saves the form's policy. After any failure the page shows the user's text again."""
-    key_id, text = page.path["key_id"], page.form.raw("policy")
-    current = await attempt(_current_policy(page))
-    base = page.form.text("base") if current.value is None else _digest(current.value)
-    is_stale = page.form.text("base") != base
-    # The text must be saved as it was previewed, and over the policy that it was compared with.
-    if page.form.text("intent") == "save" and page.form.text("previewed") == _digest(text) and not is_stale:
-        saved = await attempt(_save(page, text))
-        if saved.failure is None and saved.value is None:
-            command = cli("key", "put-policy", key_id, "policy.json")
-            return page.redirect(url("/keys", key_id, "policy"), "The key policy is saved.", command)
-        failure = saved.failure or failure_of(saved.value or Exception())
-        problem = None if saved.value is None else located(text, saved.value)
-        return await _editor(page, current, text, base, failure=failure, problem=problem, is_previewed=True)
+async def _preview(page: Page, text: str) -> dict[str, object]:
+    key_id = page.path["key_id"]
     preview = await attempt(access_reports.policy_preview(page.client, key_id, text))
     problem = None if preview.value is None else preview.value.error
     calls = None
     if preview.value is not None and problem is None:
         calls = await attempt(recent_calls(page.client, preview.value.key_arn, text))
-    values = {"preview": preview, "problem": problem, "calls": calls, "is_stale": is_stale}
-    return await _editor(page, current, text, base, failure=None, is_previewed=problem is None, **values)
+    return {"preview": preview, "problem": problem, "calls": calls}
 
 
 async def _current_policy(page: Page) -> str:
     return (await page.client.get_key_policy(key_id=page.path["key_id"])).policy or ""
 
 
-async def _save(page: Page, text: str) -> MalformedPolicyDocumentException | None:
-    try:
-        await page.client.put_key_policy(key_id=page.path["key_id"], policy=text)
-    except MalformedPolicyDocumentException as error:
-        return error
-    return None
-
-
-async def _editor(
-    page: Page, current: Outcome[str], text: str, base: str, *, failure: Failure | None, **values: object
-) -> Response:
-    key_id, stored = page.path["key_id"], pretty_json(current.value or "")
+async def _editor(page: Page, current: str | None, text: str) -> dict[str, Any]:
+    key_id, stored = page.path["key_id"], pretty_json(current or "")
     header = await attempt(load_key_header(page))  # The user's text is shown even if the key is gone.
-    defaults = {"preview": None, "problem": None, "calls": None, "is_stale": False, "is_previewed": False}
-    return page.render(
-        "access/policy.html",
-        failure=failure,
+    return dict(  # noqa: C408
         header=header.value or KeyHeader(key_id, None, header.failure, (), None),
         tab="Policy",
         key_id=key_id,
         links=Links(key_id, page.caller.account),
         text=text,
-        digest=_digest(text),
-        base=base,
+        current=current,
         stored=stored.split("\n") if stored else [],
         statements=statement_lines(stored),
         direction=access_reports.direction,
         policy_risks=access_reports.policy_risks,
         changes_max=CHANGES_SHOWN_MAX,
-        **(defaults | values),
+        preview=None,
+        problem=None,
+        calls=None,
     )
-
-
-def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()

@@ -12,9 +12,9 @@ import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from keycluster.client.command_lines import command
 from keycluster.client.trail_search import SearchResult, by_caller
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
-from keycluster.console.commands import command
 from keycluster.console.csv_export import csv_response, download
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import cli, resource, timestamp, url

@@ -1,24 +1,61 @@
 """Users, groups and roles: their lists and pages, creating and deleting them, and group membership."""
 
 import re
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from starlette.responses import Response
 
+from keycluster.client import last_use
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
+from keycluster.client.impacts import identities as impacts
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.policies.trust import trust_problem
-from keycluster.cluster.wire.errors import KmsError, LimitExceededException
-from keycluster.console.commands import command
-from keycluster.console.failures import Failure, Outcome, attempt, attempt_all
-from keycluster.console.formatting import url
-from keycluster.console.identities import Holder, iam_arn, kind_of, policy_document
+from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, LimitExceededException
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.failures import Outcome, attempt, attempt_all
+from keycluster.console.formatting import resource, url
+from keycluster.console.identities import (
+    Holder,
+    iam_arn,
+    kind_of,
+    outside_risks,
+    partition_of,
+    policies_of,
+    policy_document,
+)
 from keycluster.console.page import Page, Section
+from keycluster.console.permissions import permissions
+from keycluster.console.policy_risks import identity_policy_risks
 
 SECTION = Section("Identities", "/identities", icon="users", order=30)
 
 INLINE_POLICIES_SHOWN: Final = 20
 """The page fetches the documents of this many policies. The others are behind their links."""
+MANAGED_POLICIES_MAX: Final = 500
+AWS_POLICIES: Final = (
+    *("AdministratorAccess", "AWSDenyAll", "AWSKeyManagementServicePowerUser", "IAMFullAccess", "IAMReadOnlyAccess"),
+    *("PowerUserAccess", "ReadOnlyAccess", "SecurityAudit"),
+)
+"""The usual ones. AWS has over a thousand, most of which are for other services."""
+_OF_ALL: Final = ("iam:Delete{}", "iam:Put{}Policy", "iam:Delete{}Policy", "iam:Attach{}Policy", "iam:Detach{}Policy")
+_MEMBERSHIP: Final = ("iam:AddUserToGroup", "iam:RemoveUserFromGroup")
+ACTIONS: Final = {
+    "user": (
+        *_OF_ALL,
+        "iam:CreateAccessKey",
+        "iam:UpdateAccessKey",
+        "iam:DeleteAccessKey",
+        "iam:SimulatePrincipalPolicy",
+    ),
+    "group": (*_OF_ALL, *_MEMBERSHIP),
+    "role": (*_OF_ALL, "iam:RevokeRoleSessions", "iam:SimulatePrincipalPolicy"),
+}
+"""The actions that each kind's page offers on it."""
 
 
 @SECTION.get("/identities")
@@ -26,34 +63,42 @@ async def index(page: Page) -> Response:
     return await _list(page, "user")
 
 
-@SECTION.get("/identities/{kind}")
 async def list_holders(page: Page) -> Response:
     kind = kind_of(page)
-    if name := page.query.text("name"):
+    if (name := page.query.text("name")) and not page.failure:
         return page.redirect(Holder(page, kind, name).url)
     return await _list(page, kind)
 
 
-async def _list(page: Page, kind: str, failure: Failure | None = None) -> Response:
+async def _list(page: Page, kind: str) -> Response:
     listed = await attempt(getattr(page.client.iam, f"list_{kind}s")(marker=page.query.text("marker") or None))
-    return page.render("identities/list.html", failure=failure, kind=kind, listed=listed)
+    action = f"iam:Create{kind.capitalize()}"
+    may = await permissions(page, action)
+    return page.render("identities/list.html", kind=kind, listed=listed, may_create=may(action))
 
 
-@SECTION.post("/identities/{kind}")
-async def create(page: Page) -> Response:
+@change(SECTION, "/identities/{kind}", form=list_holders)
+async def create(page: Page) -> Change:
     kind = kind_of(page)
-    created = await attempt(_create(page, kind))
-    return created.value or await _list(page, kind, created.failure)
-
-
-async def _create(page: Page, kind: str) -> Response:
     holder, trusted, fields = Holder(page, kind, page.form.required("name")), None, {}
     if kind == "role":
         trusted = iam_arn(page, page.form.required("trusts", "The trusted principal"), "user")
         fields["assume_role_policy_document"] = policy_document(Principal={"AWS": trusted}, Action="sts:AssumeRole")
-    await holder.call("create_{}", **fields)
-    shown = command(f"iam {kind} create", holder.name, trusts=trusted)
-    return page.redirect(holder.url, f"The {kind} is created. It has no permissions yet.", shown)
+    impact = Impact(
+        target=f"{kind} {holder.name}",
+        effect=f"The {kind} is created without permissions.",
+        risks=outside_risks(page, trusted) if trusted else (),
+    )
+    return Change(
+        f"Create {kind}",
+        impact,
+        command(f"iam {kind} create", holder.name, trusts=trusted),
+        partial(holder.call, "create_{}", **fields),
+        Done(holder.url, f"The {kind} is created. It has no permissions yet."),
+        back=url("/identities", page.path["kind"]),
+        is_routine=True,
+        document=fields.get("assume_role_policy_document", ""),
+    )
 
 
 @SECTION.get("/identities/{kind}/{name}")
@@ -70,10 +115,14 @@ async def show(page: Page) -> Response:
     documents = await attempt_all(
         *(holder.call("get_{}_policy", policy_name=name) for name in names[:INLINE_POLICIES_SHOWN])
     )
-    parts: dict[str, Any] = {}
+    may = await permissions(page, *map(holder.action, ACTIONS[holder.kind]), on=f"{holder.kind}/{holder.name}")
+    parts: dict[str, Any] = {"may": may, "may_on_groups": may, "choices": []}
+    if may(holder.action("iam:Attach{}Policy")):
+        parts["choices"] = await _attachable(page, attached)
     if holder.kind == "user":
         parts["groups"], keys = await attempt_all(holder.call("list_groups_for_user"), holder.call("list_access_keys"))
         parts |= {"keys": keys, "uses": await _last_uses(page, keys)}
+        parts["may_on_groups"] = await permissions(page, *_MEMBERSHIP)
     elif holder.kind == "role":
         parts["sessions"] = await attempt(page.client.list_role_sessions(role_name=holder.name, marker=marker))
         parts["trust_problem"] = _trust_problem(found.value.role.assume_role_policy_document) if found.value else ""
@@ -86,6 +135,20 @@ async def show(page: Page) -> Response:
         attached=attached,
         **parts,
     )
+
+
+async def _attachable(page: Page, attached: Outcome[Any]) -> list[tuple[str, str]]:
+    """Returns the ARN and label of each policy to choose from, the account's first."""
+    own: list[tuple[str, str]] = []
+    with suppress(AccessDeniedException):
+        async for listed in page.client.paginate(page.client.iam.list_policies, scope="Local"):
+            own += [(each.arn or "", each.policy_name or "") for each in listed.policies]
+            if len(own) >= MANAGED_POLICIES_MAX:
+                break
+    prefix = f"arn:{partition_of(page)}:iam::aws:policy/"
+    choices = [*own, *((prefix + name, f"{name} (AWS managed)") for name in AWS_POLICIES)]
+    taken = {each.policy_arn for each in attached.value.attached_policies} if attached.value else set()
+    return [choice for choice in choices if choice[0] not in taken]
 
 
 def _trust_problem(text: str) -> str:
@@ -101,40 +164,57 @@ def _trust_problem(text: str) -> str:
 
 async def _last_uses(page: Page, keys: Outcome[Any]) -> list[Outcome[Any]]:
     listed = keys.value.access_key_metadata if keys.value else ()
-    return await attempt_all(
-        *(page.client.iam.get_access_key_last_used(access_key_id=key.access_key_id) for key in listed)
-    )
+    return await attempt_all(*(last_use.of_access_key(page.client, key.access_key_id) for key in listed))
 
 
-@SECTION.get("/identities/{kind}/{name}/delete")
-async def confirm_deletion(page: Page) -> Response:
+@change(SECTION, "/identities/{kind}/{name}/delete")
+async def delete(page: Page) -> Change:
     holder = Holder.of(page)
-    return page.render(
-        "identities/confirm.html",
-        button=f"Delete {holder.kind}",
+    return Change(
+        f"Delete {holder.kind}",
+        holder.with_own_risk(await impacts.delete_holder(page.client, holder.kind, holder.name)),
+        command(f"iam {holder.kind} delete", holder.name),
+        partial(holder.call, "delete_{}"),
+        Done(url("/identities", page.path["kind"]), f"The {holder.kind} is deleted."),
         back=holder.url,
-        text=f"The {holder.kind} {holder.name} is deleted permanently. "
-        "Its policies, access keys and group memberships must be removed first.",
-        command=command(f"iam {holder.kind} delete", holder.name),
+        is_destructive=True,
     )
 
 
-@SECTION.post("/identities/{kind}/{name}/delete")
-async def delete(page: Page) -> Response:
-    holder = Holder.of(page)
-    await holder.call("delete_{}")
-    shown = command(f"iam {holder.kind} delete", holder.name)
-    return page.redirect(url("/identities", page.path["kind"]), f"The {holder.kind} is deleted.", shown)
-
-
-@SECTION.post("/identities/{kind}/{name}/membership")
-async def change_membership(page: Page) -> Response:
+@change(SECTION, "/identities/{kind}/{name}/membership", form=show)
+async def join_group(page: Page) -> Change:
     """Serves the forms on a user's and on a group's page."""
+    if "remove" in page.form:  # Release 0.3.0 had one route for both.
+        return await leave_group(page)
+    user, group = page.form.required("user"), Holder(page, "group", page.form.required("group"))
+    policies = await policies_of(group)
+    risks = (risk for document in policies.values() for risk in identity_policy_risks(document))
+    impact = Impact(
+        target=f"user {user} in group {group.name}",
+        effect="The group's policies apply to the user immediately.",
+        undo="Remove the user from the group.",
+        undo_command=command("iam group remove", group.name, user=user),
+        risks=tuple(dict.fromkeys(risks)),
+        state=policies,
+    )
+    return Change(
+        "Add to group",
+        impact,
+        command("iam group add", group.name, user=user),
+        partial(page.client.iam.add_user_to_group, group_name=group.name, user_name=user),
+        Done(Holder.of(page).url, f"{user} is a member of {group.name}."),
+        facts=[("The group's policies", ", ".join(map(resource, policies)) or "None")],
+    )
+
+
+@change(SECTION, "/identities/{kind}/{name}/leave")
+async def leave_group(page: Page) -> Change:
     user, group = page.form.required("user"), page.form.required("group")
-    if "remove" in page.form:
-        await page.client.iam.remove_user_from_group(group_name=group, user_name=user)
-        notice, shown = f"{user} has left {group}.", command("iam group remove", group, user=user)
-    else:
-        await page.client.iam.add_user_to_group(group_name=group, user_name=user)
-        notice, shown = f"{user} is a member of {group}.", command("iam group add", group, user=user)
-    return page.redirect(Holder.of(page).url, notice, shown)
+    return Change(
+        "Remove from group",
+        Holder(page, "user", user).with_own_risk(await impacts.leave_group(page.client, user=user, group=group)),
+        command("iam group remove", group, user=user),
+        partial(page.client.iam.remove_user_from_group, group_name=group, user_name=user),
+        Done(Holder.of(page).url, f"{user} has left {group}."),
+        is_destructive=True,
+    )

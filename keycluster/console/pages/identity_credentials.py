@@ -1,88 +1,90 @@
 """Users' access keys and roles' sessions."""
 
+from dataclasses import replace
+from functools import partial
+
 from starlette.responses import Response
 
-from keycluster.console.commands import command
+from keycluster.client import last_use
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
+from keycluster.client.impacts import identities as impacts
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.identities import Holder
 from keycluster.console.page import Page, Section
+from keycluster.console.permissions import permissions
 
 SECTION = Section("Credentials", "/identities")
 
 
-@SECTION.post("/identities/users/{name}/access-keys")
-async def create_access_key(page: Page) -> Response:
-    """Shows the new secret in the response itself, so that the console never stores it."""
+@change(SECTION, "/identities/users/{name}/access-keys")
+async def create_access_key(page: Page) -> Change:
     user = Holder(page, "user", page.path["name"])
-    key = (await user.call("create_access_key")).access_key
-    shown = user.command("access-key create", save=f"{user.name}.json")
-    return page.render("identities/new_access_key.html", holder=user, key=key, command=shown)
+    listed = await last_use.if_allowed(user.call("list_access_keys"))
+    done = Done(user.url, "The access key is created.")
 
+    async def apply() -> Done:
+        key = (await user.call("create_access_key")).access_key
+        return replace(done, secret={"Access key ID": key.access_key_id, "Secret": key.secret_access_key})
 
-def _change(page: Page) -> tuple[Holder, str, str]:
-    if page.path["change"] not in ("activate", "deactivate", "delete"):
-        raise BadInput("An access key can be activated, deactivated or deleted.")
-    return Holder(page, "user", page.path["name"]), page.path["access_key_id"], page.path["change"]
-
-
-@SECTION.get("/identities/users/{name}/access-keys/{access_key_id}/{change}")
-async def confirm_change(page: Page) -> Response:
-    user, access_key_id, change = _change(page)
-    effect = "works again" if change == "activate" else "and the sessions that it has started stop working immediately"
-    return page.render(
-        "identities/confirm.html",
-        button=f"{change.capitalize()} access key",
-        back=user.url,
-        text=f"The access key {access_key_id} of {user.name} {effect}.",
-        use=await attempt(page.client.iam.get_access_key_last_used(access_key_id=access_key_id)),
-        command=user.command(f"access-key {change}", access_key_id),
+    impact = Impact(
+        target=f"user {user.name}",
+        effect="Whoever has the new secret has all of the user's permissions. It doesn't expire.",
+        undo="Delete the access key.",
+        state=listed and [key.access_key_id for key in listed.access_key_metadata],
     )
+    return Change("Create access key", impact, user.command("access-key create", save=f"{user.name}.json"), apply, done)
 
 
-@SECTION.post("/identities/users/{name}/access-keys/{access_key_id}/{change}")
-async def change_access_key(page: Page) -> Response:
-    user, access_key_id, change = _change(page)
-    if change == "delete":
-        await user.call("delete_access_key", access_key_id=access_key_id)
+@change(SECTION, "/identities/users/{name}/access-keys/{access_key_id}/{change}")
+async def change_access_key(page: Page) -> Change:
+    user, key, verb = Holder(page, "user", page.path["name"]), page.path["access_key_id"], page.path["change"]
+    if verb not in ("activate", "deactivate", "delete"):
+        raise BadInput("An access key can be activated, deactivated or deleted.")
+    if verb == "activate":
+        impact = Impact(
+            target=f"access key {key} of user {user.name}",
+            effect="Whoever has its secret can use the access key again.",
+            undo="Deactivate the access key.",
+        )
     else:
-        status = "Active" if change == "activate" else "Inactive"
-        await user.call("update_access_key", access_key_id=access_key_id, status=status)
-    return page.redirect(user.url, f"The access key is {change}d.", user.command(f"access-key {change}", access_key_id))
+        impact = await impacts.end_access_key(page.client, key, user=user.name, is_deleted=verb == "delete")
+        if key == page.session.credentials.access_key_id:
+            impact = replace(impact, risks=("You are logged in with this access key, and will be logged out.",))
+    status = {} if verb == "delete" else {"status": "Active" if verb == "activate" else "Inactive"}
+    return Change(
+        f"{verb.capitalize()} access key",
+        impact,
+        user.command(f"access-key {verb}", key),
+        partial(user.call, "update_access_key" if status else "delete_access_key", access_key_id=key, **status),
+        Done(user.url, f"The access key is {verb}d."),
+        is_destructive=verb != "activate",
+    )
 
 
 @SECTION.get("/identities/sessions")
 async def list_sessions(page: Page) -> Response:
     sessions = await attempt(page.client.list_role_sessions(marker=page.query.text("marker") or None))
-    return page.render("identities/sessions.html", sessions=sessions)
-
-
-def _revocation(page: Page) -> tuple[str | None, str | None, str]:
-    """Returns the session or else the role that the URL names, and the command that revokes it."""
-    if session := page.query.text("session"):
-        return session, None, command("iam session revoke", session)
-    role = page.query.required("role")
-    return None, role, command("iam session revoke", role=role)
-
-
-@SECTION.get("/identities/sessions/revoke")
-async def confirm_revocation(page: Page) -> Response:
-    session, role, shown = _revocation(page)
-    subject = f"The session {session} stops" if session else f"All current sessions of {role} stop"
     return page.render(
-        "identities/confirm.html",
-        button="Revoke session" if session else "Revoke sessions",
-        back=url("/identities/roles", role) if role else "/identities/sessions",
-        text=f"{subject} working immediately. New sessions can still be started.",
-        command=shown,
+        "identities/sessions.html", sessions=sessions, may=await permissions(page, "iam:RevokeRoleSessions")
     )
 
 
-@SECTION.post("/identities/sessions/revoke")
-async def revoke(page: Page) -> Response:
-    session, role, shown = _revocation(page)
-    await page.client.revoke_role_sessions(access_key_id=session, role_name=role)
+@change(SECTION, "/identities/sessions/revoke")
+async def revoke(page: Page) -> Change:
+    session = page.form.text("session") or None
+    role = None if session else page.form.required("role")
+    impact = await impacts.revoke_sessions(page.client, session=session, role=role)
+    if session == page.session.credentials.access_key_id or (role and Holder(page, "role", role).is_caller):
+        impact = replace(impact, risks=("This revokes your own session, so you will be logged out.",))
     if role:
-        return page.redirect(url("/identities/roles", role), "The sessions are revoked.", shown)
-    return page.redirect("/identities/sessions", "The session is revoked.", shown)
+        shown = command("iam session revoke", role=role)
+        done = Done(url("/identities/roles", role), "The sessions are revoked.")
+    else:
+        shown, done = command("iam session revoke", session), Done("/identities/sessions", "The session is revoked.")
+    apply = partial(page.client.revoke_role_sessions, access_key_id=session, role_name=role)
+    return Change("Revoke sessions" if role else "Revoke session", impact, shown, apply, done, is_destructive=True)

@@ -2,8 +2,8 @@
 
 from starlette.responses import Response
 
+from keycluster.client.command_lines import command
 from keycluster.cluster.wire.access import ConditionKeyValues, SimulateAccessResponse, Statement
-from keycluster.console.commands import command
 from keycluster.console.failures import Outcome, attempt
 from keycluster.console.formatting import resource, url
 from keycluster.console.forms import Fields

@@ -1,15 +1,26 @@
 """Inline and managed policies."""
 
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.console.commands import command
-from keycluster.console.failures import Failure, attempt, attempt_all
+from keycluster.client import errors, last_use
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
+from keycluster.client.impacts import identities as impacts
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.failures import attempt, attempt_all
 from keycluster.console.formatting import pretty_json, url
 from keycluster.console.forms import BadInput
-from keycluster.console.identities import Holder, iam_arn, policy_document, policy_of_form
+from keycluster.console.given_access import GivenAccess
+from keycluster.console.identities import FormPolicy, Holder, iam_arn, managed_document, policy_document, policy_of_form
 from keycluster.console.page import Page, Section
+from keycluster.console.pages.identities import show
+from keycluster.console.permissions import permissions
+from keycluster.console.policy_risks import identity_policy_risks
 
 SECTION = Section("Policies", "/identities")
 
@@ -23,72 +34,134 @@ USUAL_ACTIONS: Final = tuple(
 EXAMPLE: Final = policy_document(Action=["kms:ListKeys", "kms:ListAliases"], Resource="*")
 
 
-@SECTION.get("/identities/{kind}/{name}/policy")
 async def edit_inline(page: Page) -> Response:
-    holder, name, document = Holder.of(page), page.query.text("policy"), EXAMPLE
-    if name:
-        document = pretty_json((await holder.call("get_{}_policy", policy_name=name)).policy_document)
-    return _editor(page, holder, name, document)
+    holder, name, stored = Holder.of(page), page.query.text("policy"), None
+    if name and page.failure:  # The user's text is shown even if the policy is gone.
+        stored = (await attempt(_stored(holder, name))).value
+    elif name:
+        stored = (await holder.call("get_{}_policy", policy_name=name)).policy_document
+    return _editor(page, holder, name, stored)
 
 
-def _editor(page: Page, holder: Holder | None, name: str, document: str, failure: Failure | None = None) -> Response:
+def _editor(page: Page, holder: Holder | None, name: str = "", stored: str | None = None) -> Response:
+    document = EXAMPLE if stored is None else pretty_json(stored)
     return page.render(
         "identities/policy_form.html",
-        failure=failure,
         holder=holder,
         name=name,
-        document=document,
+        stored=stored,
+        document=page.form.raw("document", document) if page.failure else document,
         actions=USUAL_ACTIONS,
     )
 
 
-@SECTION.post("/identities/{kind}/{name}/policy")
-async def put_inline(page: Page) -> Response:
-    holder = Holder.of(page)
-    saved = await attempt(_put_inline(page, holder))
-    return saved.value or _editor(
-        page, holder, page.query.text("policy"), page.form.raw("document", EXAMPLE), saved.failure
+async def _stored(holder: Holder, name: str) -> str | None:
+    """Returns None if there is no such inline policy. Raises AccessDeniedException."""
+    try:
+        return str((await holder.call("get_{}_policy", policy_name=name)).policy_document)
+    except errors.NoSuchEntityException:
+        return None
+
+
+@change(SECTION, "/identities/{kind}/{name}/policy", form=edit_inline)
+async def put_inline(page: Page) -> Change:
+    holder, edited = Holder.of(page), page.query.text("policy")
+    name = edited or page.form.required("policy_name")
+    policy, stored = await policy_of_form(page), await attempt(_stored(holder, name))
+    if stored.value and not edited:  # IAM would replace the other policy without a word.
+        raise BadInput(f"The {holder.kind} already has a policy named {name}. Choose another name, or edit that one.")
+    access, unchecked = await _given_access(holder, policy)
+    risks = [*identity_policy_risks(policy.document), *(await access.obstacles(is_grant=False) if access else ())]
+    if stored.failure:
+        risks.append(f"If there is a policy named {name}, this replaces it. It can't be read: {stored.failure.title}.")
+    done = Done(holder.url, "The policy is saved.", warning=unchecked)
+
+    async def apply() -> Done:
+        await holder.call("put_{}_policy", policy_name=name, policy_document=policy.document)
+        return await access.checked(done) if access else done
+
+    impact = Impact(
+        target=f"policy {name} of {holder.kind} {holder.name}",
+        effect=f"The policy applies to {holder.name} immediately.",
+        undo="Put the previous policy back." if stored.value else "Delete the policy.",
+        previous=stored.value or "",
+        risks=tuple(risks),
+        state=stored.value,
+    )
+    button, shown = "Give access" if policy.key else "Save policy", holder.command("policy put", name, **policy.options)
+    return Change(button, holder.with_own_risk(impact), shown, apply, done, document=policy.document)
+
+
+async def _given_access(holder: Holder, policy: FormPolicy) -> tuple[GivenAccess | None, str]:
+    """Returns the access that "Give access" should result in, or else the reason why it can't be checked."""
+    if not policy.key:
+        return None, ""
+    if "*" in policy.key:
+        return None, "The access wasn't checked. It covers only the keys whose key policy delegates to IAM."
+    principal = f"{holder.kind}/{holder.name}"
+    if holder.kind == "group":
+        group = await last_use.if_allowed(holder.call("get_{}", max_items=1))
+        if not group or not group.users:
+            return None, "The access wasn't checked, because that needs a user in the group, and iam:GetGroup."
+        principal = group.users[0].arn
+    return GivenAccess(holder.page, principal, policy.actions, policy.key), ""
+
+
+@change(SECTION, "/identities/{kind}/{name}/delete-policy")
+async def delete_inline(page: Page) -> Change:
+    holder, name = Holder.of(page), page.form.required("policy")
+    return Change(
+        "Delete policy",
+        holder.with_own_risk(await impacts.delete_inline_policy(page.client, holder.kind, holder.name, policy=name)),
+        holder.command("policy delete", name),
+        partial(holder.call, "delete_{}_policy", policy_name=name),
+        Done(holder.url, "The policy is deleted."),
+        is_destructive=True,
     )
 
 
-async def _put_inline(page: Page, holder: Holder) -> Response:
-    name = page.query.text("policy") or page.form.required("policy_name")
-    # IAM would replace the other policy without a word, and so take its permissions away.
-    if not page.query.text("policy") and (await attempt(holder.call("get_{}_policy", policy_name=name))).value:
-        raise BadInput(f"The {holder.kind} already has a policy named {name}. Choose another name, or edit that one.")
-    document, options = await policy_of_form(page)
-    await holder.call("put_{}_policy", policy_name=name, policy_document=document)
-    return page.redirect(holder.url, "The policy is saved.", holder.command("policy put", name, **options))
-
-
-@SECTION.get("/identities/{kind}/{name}/delete-policy")
-async def confirm_inline_deletion(page: Page) -> Response:
-    holder, name = Holder.of(page), page.query.required("policy")
-    text = f"The policy {name} is deleted permanently, and stops applying to {holder.name} immediately."
-    shown = holder.command("policy delete", name)
-    return page.render("identities/confirm.html", button="Delete policy", back=holder.url, text=text, command=shown)
-
-
-@SECTION.post("/identities/{kind}/{name}/delete-policy")
-async def delete_inline(page: Page) -> Response:
-    holder, name = Holder.of(page), page.query.required("policy")
-    await holder.call("delete_{}_policy", policy_name=name)
-    return page.redirect(holder.url, "The policy is deleted.", holder.command("policy delete", name))
-
-
-@SECTION.post("/identities/{kind}/{name}/attach")
-async def attach(page: Page) -> Response:
+@change(SECTION, "/identities/{kind}/{name}/attach", form=show)
+async def attach(page: Page) -> Change:
+    if "detach" in page.form:  # Release 0.3.0 had one route for both.
+        return await detach(page)
     holder, arn = Holder.of(page), iam_arn(page, page.form.required("policy"), "policy")
-    verb = "detach" if "detach" in page.form else "attach"
-    await holder.call(verb + "_{}_policy", policy_arn=arn)
-    return page.redirect(holder.url, f"The policy is {verb}ed.", holder.command(f"managed-policy {verb}", arn))
+    document = await managed_document(page, arn)
+    impact = Impact(
+        target=f"policy {arn} of {holder.kind} {holder.name}",
+        effect=f"The policy, and any later version of it, applies to {holder.name} immediately.",
+        undo="Detach the policy.",
+        undo_command=holder.command("managed-policy detach", arn),
+        risks=identity_policy_risks(document),
+        state=document,
+    )
+    apply, shown = (
+        partial(holder.call, "attach_{}_policy", policy_arn=arn),
+        holder.command("managed-policy attach", arn),
+    )
+    done = Done(holder.url, "The policy is attached.")
+    return Change("Attach policy", impact, shown, apply, done, document=document or "")
+
+
+@change(SECTION, "/identities/{kind}/{name}/detach")
+async def detach(page: Page) -> Change:
+    holder, arn = Holder.of(page), iam_arn(page, page.form.required("policy"), "policy")
+    return Change(
+        "Detach policy",
+        holder.with_own_risk(await impacts.detach_policy(page.client, holder.kind, holder.name, arn=arn)),
+        holder.command("managed-policy detach", arn),
+        partial(holder.call, "detach_{}_policy", policy_arn=arn),
+        Done(holder.url, "The policy is detached."),
+        is_destructive=True,
+    )
 
 
 @SECTION.get("/identities/policies")
 async def list_managed(page: Page) -> Response:
     scope = page.query.choice("scope", ("Local", "AWS"), "Local")
     listed = await attempt(page.client.iam.list_policies(scope=scope, marker=page.query.text("marker") or None))
-    return page.render("identities/policies.html", listed=listed, scope=scope)
+    return page.render(
+        "identities/policies.html", listed=listed, scope=scope, may=await permissions(page, "iam:CreatePolicy")
+    )
 
 
 @SECTION.get("/identities/policies/view")
@@ -102,23 +175,19 @@ async def show_managed(page: Page) -> Response:
     return page.render("identities/policy.html", policy=policy, version=version, holders=holders)
 
 
-@SECTION.get("/identities/policies/new")
 async def new_managed(page: Page) -> Response:
-    return _editor(page, None, "", EXAMPLE)
+    return _editor(page, None)
 
 
-@SECTION.post("/identities/policies/new")
-async def create_managed(page: Page) -> Response:
-    created = await attempt(_create_managed(page))
-    return created.value or _editor(page, None, "", page.form.raw("document", EXAMPLE), created.failure)
+@change(SECTION, "/identities/policies/new", form=new_managed)
+async def create_managed(page: Page) -> Change:
+    name, policy = page.form.required("policy_name"), await policy_of_form(page)
+    done = Done("/identities/policies", "The policy is created. Attach it on the page of a user, group or role.")
 
+    async def apply() -> Done:
+        created = await page.client.iam.create_policy(policy_name=name, policy_document=policy.document)
+        return replace(done, location=url("/identities/policies/view", arn=created.policy.arn))
 
-async def _create_managed(page: Page) -> Response:
-    name = page.form.required("policy_name")
-    document, options = await policy_of_form(page)
-    policy = (await page.client.iam.create_policy(policy_name=name, policy_document=document)).policy
-    return page.redirect(
-        url("/identities/policies/view", arn=policy.arn),
-        "The policy is created. Attach it on the page of a user, group or role.",
-        command("iam managed-policy create", name, **options),
-    )
+    impact = Impact(target=f"policy {name}", effect="The policy applies to nobody until it is attached.")
+    shown = command("iam managed-policy create", name, **policy.options)
+    return Change("Create policy", impact, shown, apply, done, is_routine=True, document=policy.document)

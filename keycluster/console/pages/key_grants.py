@@ -1,22 +1,30 @@
 """A key's grants."""
 
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
+from keycluster.client.impacts import keys as impacts
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.operations import GrantConstraints, KeyMetadata
-from keycluster.console.commands import command
-from keycluster.console.failures import Failure, attempt, attempt_all
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.failures import attempt_all
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
-from keycluster.console.identities import iam_arn
-from keycluster.console.key_header import load_key_header
+from keycluster.console.given_access import GivenAccess
+from keycluster.console.identities import iam_arn, outside_risks
+from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
 
 SECTION = Section("Grants", "/keys")
 
+OPERATIONS_MAX: Final = 20
 _SYMMETRIC: Final = ("Encrypt", "Decrypt", "GenerateDataKey", "GenerateDataKeyWithoutPlaintext")
 _OF_USAGE: Final = {
     "ENCRYPT_DECRYPT": ("Encrypt", "Decrypt", "GetPublicKey"),
@@ -34,12 +42,7 @@ def usual_operations(key: KeyMetadata | None) -> tuple[str, ...]:
     return (*_OF_USAGE[key.key_usage or ""], "DescribeKey")
 
 
-@SECTION.get("/keys/{key_id}/grants")
 async def grants(page: Page) -> Response:
-    return await _render(page, None)
-
-
-async def _render(page: Page, failure: Failure | None) -> Response:
     header, client, query = await load_key_header(page), page.client, page.query
     listed, users, roles = await attempt_all(
         client.list_grants(
@@ -51,7 +54,6 @@ async def _render(page: Page, failure: Failure | None) -> Response:
     known = [*(users.value.users if users.value else ()), *(roles.value.roles if roles.value else ())]
     return page.render(
         "keys/grants.html",
-        failure=failure,
         header=header,
         tab="Grants",
         listed=listed,
@@ -60,44 +62,50 @@ async def _render(page: Page, failure: Failure | None) -> Response:
     )
 
 
-@SECTION.post("/keys/{key_id}/grants")
-async def create_grant(page: Page) -> Response:
-    created = await attempt(_create(page))
-    return created.value or await _render(page, created.failure)
+@change(SECTION, "/keys/{key_id}/grants", form=grants)
+async def create_grant(page: Page) -> Change:
+    key, form = page.path["key_id"], page.form
+    grantee, operations = iam_arn(page, form.required("grantee"), "user"), list(dict.fromkeys(form.all("operation")))
+    if not 0 < len(operations) <= OPERATIONS_MAX:
+        raise BadInput(f"Choose at least one operation, and at most {OPERATIONS_MAX}.")
+    name, context = form.text("name") or None, parse_pairs(form.raw("context").split("\n"), "Encryption context")
+    outside = outside_risks(page, grantee)
+    access = GivenAccess(page, grantee, [f"kms:{each}" for each in operations], key, context)
+    done = Done(url("/keys", key, "grants"), "The grant is created.")
 
+    async def apply() -> Done:
+        await page.client.create_grant(
+            key_id=key,
+            grantee_principal=grantee,
+            operations=operations,
+            name=name,
+            constraints=GrantConstraints(encryption_context_subset=context) if context else None,
+        )
+        if outside:
+            return replace(done, warning="The access wasn't checked, because the other account's policies are hidden.")
+        return await access.checked(done)
 
-async def _create(page: Page) -> Response:
-    key_id, form = page.path["key_id"], page.form
-    grantee, operations, name = form.required("grantee"), form.all("operation"), form.text("name") or None
-    if not operations:
-        raise BadInput("Choose at least one operation.")
-    grantee = iam_arn(page, grantee, "user")
-    context = parse_pairs(form.raw("context").split("\n"), "Encryption context")
-    await page.client.create_grant(
-        key_id=key_id,
-        grantee_principal=grantee,
-        operations=operations,
-        name=name,
-        constraints=GrantConstraints(encryption_context_subset=context) if context else None,
+    impact = Impact(
+        target=f"key {key}",
+        effect="The grantee can use the key for these operations, unless a policy denies it.",
+        undo="Revoke the grant.",
+        risks=outside or await access.obstacles(is_grant=True),
     )
-    shown = command("grant create", key_id, grantee, allow=",".join(operations), name=name, context=pair_words(context))
-    return page.redirect(url("/keys", key_id, "grants"), "The grant is created.", shown)
+    facts = [("Grantee", grantee), ("Operations", ", ".join(operations))]
+    facts.append(("Encryption context", ", ".join(pair_words(context)) or "Any"))
+    shown = command("grant create", key, grantee, allow=",".join(operations), name=name, context=pair_words(context))
+    return Change("Create grant", impact, shown, apply, done, facts=await key_facts(page) + facts)
 
 
-@SECTION.get("/keys/{key_id}/grants/{grant_id}/revoke")
-async def confirm_revocation(page: Page) -> Response:
-    header = await load_key_header(page)
-    listed, usage = await attempt_all(
-        page.client.list_grants(key_id=header.key_id, grant_id=page.path["grant_id"]),
-        page.client.get_key_last_usage(key_id=header.key_id),
+@change(SECTION, "/keys/{key_id}/grants/{grant_id}/revoke")
+async def revoke_grant(page: Page) -> Change:
+    key, grant_id = page.path["key_id"], page.path["grant_id"]
+    return Change(
+        "Revoke grant",
+        await impacts.revoke_grant(page.client, key, grant_id),
+        command("grant revoke", key, grant_id),
+        partial(page.client.revoke_grant, key_id=key, grant_id=grant_id),
+        Done(url("/keys", key, "grants"), "The grant is revoked."),
+        is_destructive=True,
+        facts=[("Key", key), *await key_facts(page)],
     )
-    grant = listed.value.grants[0] if listed.value and listed.value.grants else None
-    return page.render("keys/revoke_grant.html", header=header, grant=grant, usage=usage)
-
-
-@SECTION.post("/keys/{key_id}/grants/{grant_id}/revoke")
-async def revoke_grant(page: Page) -> Response:
-    key_id, grant_id = page.path["key_id"], page.path["grant_id"]
-    await page.client.revoke_grant(key_id=key_id, grant_id=grant_id)
-    shown = command("grant revoke", key_id, grant_id)
-    return page.redirect(url("/keys", key_id, "grants"), "The grant is revoked.", shown)

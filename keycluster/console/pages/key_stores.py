@@ -1,20 +1,28 @@
 """Custom key stores: their state, HSMs and keys."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
+from keycluster.client.impacts import keys as impacts
+from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.hsm_clusters import HsmHealth
 from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
-from keycluster.console.commands import command
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt, attempt_all
 from keycluster.console.formatting import url
 from keycluster.console.page import Page, Section
+from keycluster.console.permissions import permissions
 
 SECTION = Section("Custom key stores", "/key-stores", icon="store", order=60)
 
 KEYS_SHOWN: Final = 20
+ACTIONS: Final = ("kms:ConnectCustomKeyStore", "kms:DisconnectCustomKeyStore", "kms:CreateKey")
 CAUSES: Final = {
     "INVALID_CREDENTIALS": "The password is not kmsuser's. Set it with keycluster key-store update --password.",
     "USER_NOT_FOUND": "The HSM cluster has no kmsuser. Create it with keycluster hsm service-user set kmsuser.",
@@ -51,6 +59,7 @@ async def show_store(page: Page) -> Response:
     return page.render(
         "key_stores/store.html",
         store=store,
+        may=await permissions(page, *ACTIONS),
         clusters=clusters,
         keys=keys,
         causes=CAUSES,
@@ -80,29 +89,37 @@ def _counts(health: Mapping[str, HsmHealth]) -> dict[str, dict[str, int]]:
 
 @SECTION.get("/key-stores/{store_id}/state")
 async def show_state(page: Page) -> Response:
-    return page.render("key_stores/state.html", store=await _store(page), causes=CAUSES)
+    store, may = await _store(page), await permissions(page, *ACTIONS)
+    return page.render("key_stores/state.html", store=store, may=may, causes=CAUSES)
 
 
-@SECTION.post("/key-stores/{store_id}/connect")
-async def connect(page: Page) -> Response:
+@change(SECTION, "/key-stores/{store_id}/connect")
+async def connect(page: Page) -> Change:
     store_id = page.path["store_id"]
-    await page.client.connect_custom_key_store(custom_key_store_id=store_id)
-    shown = command("key-store connect", store_id)
-    return page.redirect(url("/key-stores", store_id), "The region has started to connect the key store.", shown)
+    return Change(
+        "Connect",
+        Impact(target=f"key store {store_id}", effect="Its enabled keys can be used again.", undo="Disconnect it."),
+        command("key-store connect", store_id),
+        partial(page.client.connect_custom_key_store, custom_key_store_id=store_id),
+        Done(url("/key-stores", store_id), "The region has started to connect the key store."),
+        facts=await _facts(page),
+    )
 
 
-@SECTION.get("/key-stores/{store_id}/disconnect")
-async def confirm_disconnection(page: Page) -> Response:
-    store = await _store(page)
-    keys = await attempt(page.client.search_keys(custom_key_store_id=store.custom_key_store_id, limit=KEYS_SHOWN))
-    found = keys.value.keys if keys.value else ()
-    uses = await attempt_all(*(page.client.get_key_last_usage(key_id=key.key_id) for key in found))
-    return page.render("key_stores/disconnect.html", store=store, keys=keys, uses=uses)
-
-
-@SECTION.post("/key-stores/{store_id}/disconnect")
-async def disconnect(page: Page) -> Response:
+@change(SECTION, "/key-stores/{store_id}/disconnect")
+async def disconnect(page: Page) -> Change:
     store_id = page.path["store_id"]
-    await page.client.disconnect_custom_key_store(custom_key_store_id=store_id)
-    shown = command("key-store disconnect", store_id)
-    return page.redirect(url("/key-stores", store_id), "The key store is disconnected.", shown)
+    return Change(
+        "Disconnect",
+        await impacts.disconnect_store(page.client, store_id),
+        command("key-store disconnect", store_id),
+        partial(page.client.disconnect_custom_key_store, custom_key_store_id=store_id),
+        Done(url("/key-stores", store_id), "The key store is disconnected."),
+        is_destructive=True,
+        facts=await _facts(page),
+    )
+
+
+async def _facts(page: Page) -> list[tuple[str, str]]:
+    store = await if_allowed(_store(page))
+    return [("Name", store.custom_key_store_name or "")] if store else []

@@ -8,15 +8,18 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
+from keycluster.client.command_lines import command
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.console.commands import command
 from keycluster.console.failures import Outcome, attempt
 from keycluster.console.forms import BadInput
 from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.console.permissions import permissions
 
 SECTION = Section("Try", "/keys")
+
+_ACTIONS: Final = ("kms:Encrypt", "kms:Decrypt", "kms:Sign", "kms:Verify", "kms:GenerateMac", "kms:VerifyMac")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -45,7 +48,10 @@ async def _render(page: Page, outcome: Outcome[Result]) -> Response:
     fields = {name: page.form.raw(name) for name in ("message", "context", "ciphertext", "signature", "algorithm")}
     if result is not None and result.next_field:
         fields[result.next_field] = result.output
-    return page.render("keys/try.html", failure=outcome.failure, header=header, tab="Try", result=result, fields=fields)
+    may = await permissions(page, *_ACTIONS, on=header.key_id)
+    return page.render(
+        "keys/try.html", may=may, failure=outcome.failure, header=header, tab="Try", result=result, fields=fields
+    )
 
 
 async def _encrypt(page: Page, key: str, algorithm: str) -> Result:

@@ -1,27 +1,42 @@
 """The list of keys with its search, and the form that creates a key."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import trio
 from starlette.responses import Response
 
-from keycluster.client import errors
+from keycluster.client import errors, last_use
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.access import KEY_STATES, FoundKey
-from keycluster.cluster.wire.operations import KeyMetadata, Tag
-from keycluster.console.commands import command
-from keycluster.console.failures import Failure, attempt
+from keycluster.cluster.wire.operations import Tag
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, Fields
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.console.permissions import permissions
 
 SECTION = Section("Keys", "/keys", icon="key", order=20)
 
 KEYS_PER_PAGE: Final = 50
 SEARCH_S: Final = 0.8
 """A search that would take longer shows the keys that it has found, and a link that continues it."""
+SORTED_SEARCH_S: Final = 20.0
+"""A search by last use must cover all keys. If it takes longer, the page says that it is incomplete."""
+SORTED_KEYS_MAX: Final = 1_000
+USES: Final = {
+    "used 1": "Within a day",
+    "used 30": "Within 30 days",
+    "unused 30": "Not for 30 days",
+    "unused 90": "Not for 90 days",
+    "unused 365": "Not for a year",
+}
+ORDERS: Final = {"oldest-use": "Oldest use", "newest-use": "Newest use"}
 MANAGERS: Final = {"CUSTOMER": "Customer managed", "AWS": "AWS managed"}
 ORIGINS: Final = {"AWS_KMS": "Generated here", "EXTERNAL": "Imported", "AWS_CLOUDHSM": "Custom key store"}
 USAGES: Final = {
@@ -45,18 +60,29 @@ class Results:
     marker: str | None
     keys: list[FoundKey] = field(default_factory=list)
     searched: int = 0
+    is_unfinished: bool = False
+    unknown_uses: int = 0
+    """The number of keys whose last use the user may not read."""
+    matches: int = 0
 
 
 @SECTION.get("/keys")
 async def list_keys(page: Page) -> Response:
     filters = _filters(page.query)
-    found = await attempt(_search(page, filters))
+    use, order = page.query.choice("use", USES), page.query.choice("sort", ORDERS)
+    days = {f"{kind}_days": int(use.split()[1]) if use.startswith(kind) else None for kind in ("unused", "used")}
+    is_by_use = bool(use or order)
+    found = await attempt(_search_by_use(page, filters, days, order) if is_by_use else _search(page, filters))
     return page.render(
         "keys/list.html",
         failure=found.failure,
         results=found.value,
-        is_filtered=any(filters.values()),
-        is_partial=found.value is not None and found.value.marker and len(found.value.keys) < KEYS_PER_PAGE,
+        may=await permissions(page, "kms:CreateKey"),
+        is_filtered=is_by_use or any(filters.values()),
+        is_by_use=is_by_use,
+        uses=USES,
+        orders=ORDERS,
+        sorted_max=SORTED_KEYS_MAX,
         states=KEY_STATES,
         managers=MANAGERS,
         origins=ORIGINS,
@@ -68,7 +94,9 @@ async def list_keys(page: Page) -> Response:
             manager=filters["key_manager"],
             origin=filters["origin"],
             key_store=filters["custom_key_store_id"],
+            sort=order,
             long=True,
+            **days,
         ),
     )
 
@@ -95,13 +123,32 @@ async def _search(page: Page, filters: dict[str, Any]) -> Results:
     results, deadline = Results(page.query.text("marker") or None), trio.current_time() + SEARCH_S
     while True:
         begun = trio.current_time()
-        found = await page.client.search_keys(**filters, limit=KEYS_PER_PAGE - len(results.keys), marker=results.marker)
+        found = await page.client.search_keys(
+            **filters, include_last_use=True, limit=KEYS_PER_PAGE - len(results.keys), marker=results.marker
+        )
         results.keys += found.keys
         results.searched += found.searched
         results.marker = found.next_marker
         next_end = 2 * trio.current_time() - begun  # If the next request takes as long as this one.
         if results.marker is None or len(results.keys) == KEYS_PER_PAGE or next_end >= deadline:
+            results.is_unfinished = results.marker is not None and len(results.keys) < KEYS_PER_PAGE
             return results
+
+
+async def _search_by_use(page: Page, filters: dict[str, Any], days: dict[str, int | None], order: str) -> Results:
+    """Searches all keys for each page. Its marker is a position in the sorted matches."""
+    start = page.query.integer("marker", 0, most=SORTED_KEYS_MAX - 1)
+    results, end = Results(None), start + KEYS_PER_PAGE
+    with trio.move_on_after(SORTED_SEARCH_S) as scope:
+        async for found in page.client.paginate(page.client.search_keys, **filters, include_last_use=True, limit=1_000):
+            matches = [key for key in found.keys if last_use.is_selected(key, **days)]
+            results.keys = last_use.sorted_by_use(results.keys + matches, newest_first=order == "newest-use")[:end]
+            results.searched += found.searched
+            results.matches += len(matches)
+            results.unknown_uses += sum(last_use.idle_since(key) is None for key in found.keys)
+    results.keys, results.is_unfinished = results.keys[start:], scope.cancelled_caught
+    results.marker = str(end) if end < min(results.matches, SORTED_KEYS_MAX) else None
+    return results
 
 
 @SECTION.get("/keys/open")
@@ -113,38 +160,17 @@ async def open_key(page: Page) -> Response:
     return page.redirect(url("/keys", key.rpartition("/")[2]))
 
 
-@SECTION.get("/keys/new")
 async def new_key(page: Page) -> Response:
-    return await _form(page, page.query)
-
-
-async def _form(page: Page, fields: Fields, failure: Failure | None = None) -> Response:
     stores = (await attempt(page.client.describe_custom_key_stores())).value
     materials = [("AWS_KMS", "Generate it in this region"), ("EXTERNAL", "Import my own later")]
     for store in stores.custom_key_stores if stores else ():
         materials.append((store.custom_key_store_id or "", f"Generate it in key store {store.custom_key_store_name}"))
     types = list(KEY_TYPES.items())
-    return page.render(
-        "keys/new.html", failure=failure, fields=fields, types=types, default_type=DEFAULT_TYPE, materials=materials
-    )
+    return page.render("keys/new.html", fields=page.form, types=types, default_type=DEFAULT_TYPE, materials=materials)
 
 
-@SECTION.post("/keys/new")
-async def create_key(page: Page) -> Response:
-    created = await attempt(_create(page))
-    if created.value is None:
-        return await _form(page, page.form, created.failure)
-    key, options = created.value
-    notice = "The key is created."
-    if options["alias"]:
-        named = await attempt(page.client.create_alias(alias_name=options["alias"], target_key_id=key.key_id))
-        if named.failure is not None:
-            notice, options["alias"] = f"The key is created, but without its alias: {named.failure.message}", None
-    return page.redirect(url("/keys", key.key_id), notice, command("key create", **options))
-
-
-async def _create(page: Page) -> tuple[KeyMetadata, dict[str, Any]]:
-    """Creates the key of the form. Also returns the options of the equivalent command."""
+@change(SECTION, "/keys/new", form=new_key)
+async def create_key(page: Page) -> Change:
     form = page.form
     spec, usage = form.choice("type", KEY_TYPES, DEFAULT_TYPE).split()
     tags = parse_pairs(form.raw("tags").split("\n"), "Tags")
@@ -153,17 +179,8 @@ async def _create(page: Page) -> tuple[KeyMetadata, dict[str, Any]]:
     alias = alias_name(form.text("alias")) if form.text("alias") else None
     if alias is not None:
         await _check_unused(page, alias)
-    created = await page.client.create_key(
-        description=form.text("description"),
-        key_spec=spec,
-        key_usage=usage,
-        origin="AWS_CLOUDHSM" if store else material,
-        custom_key_store_id=store,
-        multi_region="multi_region" in form or None,
-        tags=[Tag(tag_key=name, tag_value=value) for name, value in tags.items()] or None,
-    )
     options: dict[str, Any] = {} if spec == SYMMETRIC_DEFAULT else {"spec": spec, "usage": usage}
-    return created.key_metadata, options | {
+    options |= {
         "origin": "external" if material == "EXTERNAL" else None,
         "key_store": store,
         "multi_region": "multi_region" in form,
@@ -171,6 +188,29 @@ async def _create(page: Page) -> tuple[KeyMetadata, dict[str, Any]]:
         "description": form.text("description"),
         "tag": pair_words(tags),
     }
+    done = Done("/keys", "The key is created.")
+
+    async def apply() -> Done:
+        created = await page.client.create_key(
+            description=form.text("description"),
+            key_spec=spec,
+            key_usage=usage,
+            origin="AWS_CLOUDHSM" if store else material,
+            custom_key_store_id=store,
+            multi_region="multi_region" in form or None,
+            tags=[Tag(tag_key=name, tag_value=value) for name, value in tags.items()] or None,
+        )
+        key = created.key_metadata.key_id
+        result = replace(done, location=url("/keys", key))
+        if alias and (
+            failure := (await attempt(page.client.create_alias(alias_name=alias, target_key_id=key))).failure
+        ):
+            shown = command("key create", **options | {"alias": None})
+            return replace(result, warning=f"It lacks its alias: {failure.message}", command=shown)
+        return result
+
+    impact = Impact(target="a new key", effect="The key is created with the default key policy.")
+    return Change("Create key", impact, command("key create", **options), apply, done, is_routine=True)
 
 
 def alias_name(text: str) -> str:

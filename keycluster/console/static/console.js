@@ -1,4 +1,4 @@
-// The theme switch, copy buttons, and parts of a page that load late or refresh. Pages and forms work without it.
+// The theme switch, copy buttons, file fields, and parts of a page that load late or refresh. Pages and forms work without it.
 "use strict";
 
 const root = document.documentElement;
@@ -59,7 +59,22 @@ function activate(parent) {
   parent.querySelectorAll("[data-live]").forEach(refresh);
 }
 
-document.addEventListener("DOMContentLoaded", () => activate(document));
+document.addEventListener("DOMContentLoaded", () => {
+  document.querySelectorAll("[data-needs-script]").forEach((element) => (element.hidden = false));
+  activate(document);
+});
+
+// Puts a file into a text field: as it is if it is text, and otherwise in Base64. Forms can't carry files.
+document.addEventListener("change", async ({ target }) => {
+  if (!target.dataset.readInto || !target.files.length) return;
+  const { [target.dataset.readInto]: field, encoding } = target.form.elements;
+  const bytes = new Uint8Array(await target.files[0].slice(0, 65537).arrayBuffer());
+  const content = Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
+  const isText = /^[ -~\t\r\n]*$/.test(content) || content.includes("-----BEGIN ");
+  field.value = isText ? content : btoa(content);
+  if (!isText || content.includes("-----BEGIN ")) encoding.value = "base64";
+  else encoding.value = ""; // The user must choose: hexadecimal digits are also valid Base64.
+});
 
 document.addEventListener("click", (event) => {
   const button = event.target.closest("button");

@@ -38,6 +38,8 @@ def test_from_a_new_key_to_its_audit_record(site, tab):
     for box in page.get_by_role("checkbox").all():
         box.set_checked(box.get_attribute("value") == "Encrypt")
     page.get_by_role("button", name="Create grant").click()
+    expect(page.get_by_text("Nothing is changed until you confirm.")).to_be_visible()
+    page.get_by_role("button", name="Create grant").click()
     expect(page.get_by_role("group", name="Grants")).to_contain_text("user/alice")
     ciphertext = alice.encrypt(key_id=key, plaintext=b"x").ciphertext_blob
 

@@ -65,6 +65,7 @@ def fill_account(site: Site, account: Account) -> None:
     context = GrantConstraints(encryption_context_subset={HOSTILE: HOSTILE})
     client.create_grant(key_id=key, grantee_principal=user, operations=["Decrypt"], constraints=context, name=MARK)
     client.create_key(description=HOSTILE, key_spec="ECC_NIST_P256", key_usage="SIGN_VERIFY", multi_region=True)
+    client.create_key(description=HOSTILE, origin="EXTERNAL")
     client.disable_key(key_id=client.create_key(description=HOSTILE).key_metadata.key_id)
 
     _encrypt_over_http(site, account.root, key)
@@ -119,9 +120,11 @@ def crawl(browser: Browser, *, write: bool) -> Iterator[View]:
                 if (button.attributes.get("formmethod") or form.attributes.get("method", "get")) == "get":
                     values = form.form_values()
                     links += [action.copy_with(params=each) for each in (values, values | _hostile_fields(form))]
-                elif (route := route_of("POST", action.path)) and (route, button.text) not in seen:
-                    seen.add((route, button.text))
-                    forms.append((view, form, button))
+                elif (route := route_of("POST", action.path)) and button.attributes.get("type") != "button":
+                    step = route, button.text, bool(form.all("input", name="confirmed"))
+                    if step not in seen:
+                        seen.add(step)
+                        forms.append((view, form, button))
 
 
 def _when_loaded(browser: Browser, view: View) -> View:

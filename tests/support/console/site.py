@@ -73,7 +73,12 @@ class View:
 
     def follow(self, text: str) -> "View":
         """Opens the first link with this text, preferring those outside the navigation."""
-        links = [link for part in (*self.dom.all("main"), self.dom) for link in part.all("a") if link.text == text]
+        links = [
+            link
+            for part in (*self.dom.all("main"), self.dom)
+            for link in part.all("a")
+            if text in (link.text, link.attributes.get("aria-label"))
+        ]
         assert links, f"no link {text!r} in {self}"
         return self.browser.get(str(self.response.url.join(links[0].attributes["href"])))
 
@@ -84,6 +89,16 @@ class View:
                 if button_text in (button.text, button.attributes.get("aria-label")):
                     return self.press(form, button, fields)
         raise AssertionError(f"no button {button_text!r} in {self}")
+
+    @property
+    def warnings(self) -> list[str]:
+        return [each.text for each in self.dom.all(css_class="alert") if "warn" in each.attributes["class"].split()]
+
+    def confirm(self, **fields: str) -> "View":
+        """Presses the button of a change's review."""
+        forms = [form for form in self.dom.all("form") if form.all("input", name="confirmed")]
+        assert forms, f"no review in {self}"
+        return self.press(forms[0], forms[0].all("button")[-1], fields)
 
     def press(self, form: Element, button: Element, fields: dict) -> "View":
         own = button.attributes

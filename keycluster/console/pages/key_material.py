@@ -1,0 +1,140 @@
+"""A key's material: its rotation, its import, and its public key."""
+
+import time
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from starlette.responses import Response
+
+from keycluster.client import last_use
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import PERMANENT, Impact
+from keycluster.client.impacts import keys as impacts
+from keycluster.client.key_material import BadMaterial, import_material, material_of, public_key_pem
+from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.failures import attempt
+from keycluster.console.formatting import url
+from keycluster.console.forms import BadInput
+from keycluster.console.key_header import load_key_header
+from keycluster.console.page import Page, Section
+
+SECTION = Section("Key material", "/keys")
+
+ENCODINGS: Final = {"base64": "Base64 or PEM", "hex": "Hexadecimal"}
+WRAPPING_KEY_S_MAX: Final = 40.0
+"""The region generates an RSA-4096 key for each import."""
+
+
+@SECTION.get("/keys/{key_id}/material")
+async def material(page: Page) -> Response:
+    header, client = await load_key_header(page), page.client
+    key, status, history = header.metadata, None, None
+    is_symmetric = key is None or (key.key_spec == SYMMETRIC_DEFAULT and not key.custom_key_store_id)
+    if is_symmetric:
+        marker = page.query.text("marker") or None
+        history = await attempt(
+            client.list_key_rotations(key_id=header.key_id, include_key_material="ALL_KEY_MATERIAL", marker=marker)
+        )
+        if key is None or key.origin == "AWS_KMS":
+            status = await attempt(client.get_key_rotation_status(key_id=header.key_id))
+    return page.render("keys/material.html", header=header, tab="Key material", status=status, history=history)
+
+
+def _done(page: Page, text: str) -> Done:
+    return Done(url("/keys", page.path["key_id"], "material"), text)
+
+
+@change(SECTION, "/keys/{key_id}/rotate")
+async def rotate(page: Page) -> Change:
+    key = page.path["key_id"]
+    described = await last_use.if_allowed(page.client.describe_key(key_id=key))
+    impact = Impact(
+        target=f"key {key}",
+        effect="New data is encrypted with new key material. Existing ciphertexts still decrypt. An imported key "
+        "needs its next material imported first.",
+        undo=f"{PERMANENT} A key has a limited number of rotations on demand.",
+        state=described and described.key_metadata.current_key_material_id,
+    )
+    apply = partial(page.client.rotate_key_on_demand, key_id=key)
+    return Change("Rotate key", impact, command("key rotate", key), apply, _done(page, "The rotation is requested."))
+
+
+@change(SECTION, "/keys/{key_id}/enable-rotation", form=material)
+async def enable_rotation(page: Page) -> Change:
+    key, days = page.path["key_id"], page.form.integer("days", 365, least=90, most=2560, label="The period")
+    status = await last_use.if_allowed(page.client.get_key_rotation_status(key_id=key))
+    current = status and status.rotation_period_in_days
+    return Change(
+        "Save period",
+        Impact(target=f"key {key}", effect=f"The key rotates every {days} days.", state=current),
+        command("key enable-rotation", key, days=days),
+        partial(page.client.enable_key_rotation, key_id=key, rotation_period_in_days=days),
+        _done(page, f"The key rotates every {days} days."),
+        is_routine=True,
+        facts=[("Current period", f"{current} days" if current else "None")],
+    )
+
+
+@change(SECTION, "/keys/{key_id}/disable-rotation")
+async def disable_rotation(page: Page) -> Change:
+    key = page.path["key_id"]
+    return Change(
+        "Turn off rotation",
+        replace(await impacts.disable_rotation(page.client, key), last_use=None),
+        command("key disable-rotation", key),
+        partial(page.client.disable_key_rotation, key_id=key),
+        _done(page, "Automatic rotation is off."),
+    )
+
+
+async def import_form(page: Page) -> Response:
+    return page.render("keys/import.html", header=await load_key_header(page), encodings=list(ENCODINGS.items()))
+
+
+@change(SECTION, "/keys/{key_id}/import", form=import_form)
+async def import_key(page: Page) -> Change:
+    """The material stays in the draft. No page repeats it."""
+    key_id, form = page.path["key_id"], page.form
+    key = (await page.client.describe_key(key_id=key_id)).key_metadata
+    if key.origin != "EXTERNAL" or key.key_spec not in KEY_SPECS:
+        raise BadInput("The console can't import material into this key.")
+    encoding = form.choice("encoding", ENCODINGS) or form.required("encoding")
+    days, is_new = form.integer("days", 0, least=1, most=365), "new" in form
+    try:
+        secret = material_of(form.required("material").encode(), KEY_SPECS[key.key_spec], encoding)
+    except BadMaterial as error:
+        raise BadInput(f"The material can't be read: {error}.") from None
+
+    async def apply() -> Done:
+        valid_to = time.time() + days * last_use.DAY_S - 60 if days else None  # The region's clock may be behind.
+        await import_material(page.client, key_id, secret, valid_to=valid_to, is_new=is_new, timeout=WRAPPING_KEY_S_MAX)
+        return done
+
+    done = _done(page, "The material is imported." + (" It encrypts after the next rotation." if is_new else ""))
+    impact = Impact(
+        target=f"key {key_id}",
+        effect="The key is permanently bound to this material. Keep a copy: if the material expires or is deleted, "
+        "the key works again only once the same material is imported.",
+        undo="Delete the material. The key still accepts no other in its place.",
+        risks=(f"The key stops working in {days} days, unless the material is imported again.",) if days else (),
+        state=(key.key_state, key.current_key_material_id),
+    )
+    options = {"encoding": encoding, "expires": f"{days}d" if days else None, "new": is_new}
+    shown = command("key import", key_id, "material.txt", **options)
+    facts = [("Material", f"{len(secret):,} bytes, for {key.key_spec}")]
+    return Change("Import material", impact, shown, apply, done, facts=facts)
+
+
+@SECTION.get("/keys/{key_id}/public-key")
+async def public_key(page: Page) -> Response:
+    suffix = page.query.choice("format", ("pem", "der"), "pem")
+    found = await page.client.get_public_key(key_id=page.path["key_id"])
+    der, name = found.public_key or b"", (found.key_id or "").rpartition("/")[2]
+    return Response(
+        der if suffix == "der" else public_key_pem(der),
+        media_type="application/octet-stream",
+        headers={"Content-Disposition": f'attachment; filename="{name}.{suffix}"'},
+    )

@@ -1,0 +1,122 @@
+"""Replicating a multi-Region key. The API's default is a replica without the primary's policy and tags."""
+
+from dataclasses import dataclass
+from functools import partial
+
+from starlette.responses import Response
+
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact
+from keycluster.client.last_use import if_allowed
+from keycluster.cluster.wire.operations import Tag
+from keycluster.console.changes import Change, change
+from keycluster.console.drafts import Done
+from keycluster.console.formatting import pretty_json, url
+from keycluster.console.key_header import load_key_header
+from keycluster.console.page import Page, Section
+from keycluster.console.pairs import pair_words, parse_pairs
+
+SECTION = Section("Replicas", "/keys")
+
+
+@dataclass(frozen=True, slots=True)
+class Primary:
+    """The primary's settings that a replica can take over. Each is None if the user may not read it."""
+
+    policy: str | None
+    tags: dict[str, str] | None
+    description: str | None
+
+
+async def _primary(page: Page) -> Primary:
+    client, key = page.client, page.path["key_id"]
+    policy = await if_allowed(client.get_key_policy(key_id=key))
+    tags = await if_allowed(client.list_resource_tags(key_id=key))
+    described = await if_allowed(client.describe_key(key_id=key))
+    return Primary(
+        policy.policy if policy else None,
+        {tag.tag_key: tag.tag_value for tag in tags.tags} if tags else None,
+        described.key_metadata.description if described else None,
+    )
+
+
+def _defaults(primary: Primary) -> dict[str, str]:
+    """Returns the form's fields for an equal replica. A policy of several lines keeps its author's layout."""
+    policy = primary.policy or ""
+    return {
+        "policy": policy if "\n" in policy else pretty_json(policy),
+        "tags": "\n".join(pair_words(primary.tags or {})),
+        "description": primary.description or "",
+    }
+
+
+async def replica_form(page: Page) -> Response:
+    header, primary = await load_key_header(page), await _primary(page)
+    related = header.metadata and header.metadata.multi_region_configuration
+    taken = {page.region, *(each.region for each in (related and related.replica_keys) or ())}
+    return page.render(
+        "keys/replicate.html",
+        header=header,
+        primary=primary,
+        fields={name: page.form.raw(name, text) if page.failure else text for name, text in _defaults(primary).items()},
+        regions=[each.name for each in page.settings.regions if each.name not in taken],
+    )
+
+
+@change(SECTION, "/keys/{key_id}/replicate", form=replica_form)
+async def replicate(page: Page) -> Change:
+    key, region = page.path["key_id"], page.form.required("replica_region", "The region")
+    primary = await _primary(page)
+    fields = {name: page.form.raw(name, text).strip() for name, text in _defaults(primary).items()}
+    policy, description = fields["policy"], fields["description"]
+    tags = parse_pairs(fields["tags"].split("\n"), "Tags")
+    if primary.policy and policy == _defaults(primary)["policy"].strip():  # Indented, it may be too long.
+        policy = primary.policy
+    if fields["tags"] == _defaults(primary)["tags"].strip():  # Lines can't express a tag key that contains "=".
+        tags = primary.tags or {}
+    impact = Impact(
+        target=f"key {key}",
+        effect=f"The replica in {region} gets the key material, and can decrypt all that the primary has encrypted. "
+        "Its policy names the users and roles of that region. It gets no grants or aliases, and no later changes to "
+        "the primary's policy, tags or state.",
+        undo=f"Disable the replica, or schedule its deletion, in {region}.",
+        risks=_risks(page, primary, policy, tags),
+        state=primary,
+    )
+    apply = partial(
+        page.client.replicate_key,
+        key_id=key,
+        replica_region=region,
+        policy=policy or None,
+        description=description or None,
+        tags=[Tag(tag_key=name, tag_value=value) for name, value in tags.items()] or None,
+    )
+    options = {"policy": policy and "policy.json", "description": description, "tag": pair_words(tags)}
+    return Change(
+        "Create replica",
+        impact,
+        command("key replicate", key, region, **options),
+        apply,
+        Done(url("/keys", key), f"The replica in {region} is being created."),
+        facts=[("Replica's region", region), ("Tags", ", ".join(pair_words(tags)) or "None")],
+        document=policy,
+    )
+
+
+def _risks(page: Page, primary: Primary, policy: str, tags: dict[str, str]) -> tuple[str, ...]:
+    wider = "Somebody whom the primary denies may be able to decrypt its ciphertexts with the replica."
+    risks = []
+    if not policy:
+        risks.append(f"The replica gets the default key policy, under which identity policies decide. {wider}")
+    elif primary.policy is None:
+        risks.append(f"You may not read the primary's policy, so it wasn't compared. {wider}")
+    elif pretty_json(policy) != pretty_json(primary.policy):
+        risks.append(f"The policy differs from the primary's. {wider}")
+    if page.region in policy:
+        risks.append(f"The policy mentions {page.region}. Such a statement may not apply to the replica, even a Deny.")
+    if "kms:resourcealiases" in policy.lower():
+        risks.append("The policy has a condition on the key's aliases, which the replica doesn't get.")
+    if tags != primary.tags:
+        difference = "may differ" if primary.tags is None else "differ"
+        risks.append(f"The tags {difference} from the primary's, which affects policies with conditions on them.")
+    return tuple(risks)
