@@ -285,7 +285,7 @@ def test_reads_but_describe_take_no_aliases() -> None:
     on_none.add("SearchKeys")
     on_none.add("ListRoleSessions")
     on_none.add("ListNodes")
-    on_none.add("GetCallerPermissions")
+    on_none |= {"GetCallerPermissions", "GetIdentityAccess", "GetRoleAccess", "GetAuthorizationDetails"}
     on_none |= {"LookupEvents", "GetUsage", "VerifyTrail"}
     assert reads == ON_A_KEY.keys() | on_none
 
