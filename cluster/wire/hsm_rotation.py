@@ -60,21 +60,6 @@ class BeginRotation(HsmRequest, frozen=True, gc=False):
     recovery_key: Fact
 
 
-class DeliverRotation(HsmRequest, frozen=True, gc=False):
-    """Has a member adopt rotations that no peer can pass on. The caller's certificate must be from the last CA.
-
-    The response is a `Done`. If the member has missed them, it closes all connections instead.
-    """
-
-    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
-
-    rotations: Annotated[tuple[Fact, ...], Meta(min_length=1, max_length=ROTATIONS_MAX)]
-    members: Annotated[tuple[Fact, ...], Meta(max_length=MEMBERS_EVER_MAX + MEMBERS_MAX)]
-    """The record of every member, removed ones included, signed by the last CA."""
-    is_complete: bool
-    """Whether the officer has completed the last rotation."""
-
-
 class ContinueRotation(HsmRequest, frozen=True, gc=False):
     """Gives the member its certificate, and has it generate or pass on the new masking keys. Idempotent.
 
@@ -126,7 +111,6 @@ class RotationState(HsmMessage, frozen=True, gc=False):
 
 ROTATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     BeginRotation: Done,
-    DeliverRotation: Done,
     ContinueRotation: Done,
     SettleSetAsideKeys: Done,
     ReadRotation: RotationState,

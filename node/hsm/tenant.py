@@ -1,7 +1,7 @@
 """The tenant directory, which belongs to the officer and not to any node.
 
     ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
-    officer.sealed    the CA's private key and the rotations' records, encrypted under the officer's passphrase
+    officer.sealed    the CA's private key and the rotations, encrypted under the officer's passphrase
     members.json      a cache of the members' addresses and log checkpoints, rewritten by each command
     journal.jsonl     the backups, revocations and deletions that were made from here (`officer/journal.py`)
     kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
@@ -74,7 +74,6 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
     rotations: tuple[Fact, ...] = ()
     proposed: "ProposedRotation | None" = None
     is_rotating: bool = False
-    members: tuple[Fact, ...] = ()
 
 
 class ProposedRotation(Struct, frozen=True, array_like=True):
@@ -84,7 +83,6 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
     private_key: bytes
     """The new CA's key."""
     member: NodeId
-    members: tuple[Fact, ...] = ()
 
     def __repr__(self) -> str:
         return f"ProposedRotation({self.record!r})"
@@ -101,18 +99,16 @@ class Tenant:
     proposed: ProposedRotation | None = None
     is_rotating: bool = False
     """Whether the members have accepted the last rotation, but it hasn't ended with a backup."""
-    members: tuple[Fact, ...] = field(default=(), compare=False)
-    """The member records of the last rotation, in case all members that have them are lost. Backups leave them out."""
 
     @property
     def chain(self) -> CaChain:
         first = content_of(self.rotations[0], Rotation).retired_ca if self.rotations else self.ca
         return CaChain(first, self.rotations)
 
-    def rotated(self, record: Fact, private_key: bytes, members: tuple[Fact, ...] = ()) -> "Tenant":
+    def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
         """Returns the tenant with the CA of a `ROTATION` record, and without the retired CA's key."""
         authority = Authority(AuthorityName.PEER, content_of(record, Rotation).ca, private_key)
-        return Tenant(self.cluster_id, authority, (*self.rotations, record), is_rotating=True, members=members)
+        return Tenant(self.cluster_id, authority, (*self.rotations, record), is_rotating=True)
 
     @property
     def ca(self) -> bytes:
@@ -199,9 +195,7 @@ def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk
     """Replaces `officer.sealed` atomically, and then `ca.pem`. Raises `SealError` if the passphrase is unsuitable."""
     seal = new_passphrase_seal(passphrase, entropy=entropy)
     private_key = tenant.authority.private_key
-    content = _Sealed(
-        tenant.cluster_id, tenant.ca, private_key, tenant.rotations, tenant.proposed, tenant.is_rotating, tenant.members
-    )
+    content = _Sealed(tenant.cluster_id, tenant.ca, private_key, tenant.rotations, tenant.proposed, tenant.is_rotating)
     disk.make_folder(folder)
     disk.replace(folder / OFFICER_NAME, seal_bytes(msgspec.msgpack.encode(content), seal, entropy=entropy))
     write_ca(folder, tenant, disk=disk)
@@ -227,7 +221,7 @@ def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
     except (SealError, msgspec.MsgspecError):
         raise TenantMissing(f"the passphrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
     authority = Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key)
-    return Tenant(sealed.cluster_id, authority, sealed.rotations, sealed.proposed, sealed.is_rotating, sealed.members)
+    return Tenant(sealed.cluster_id, authority, sealed.rotations, sealed.proposed, sealed.is_rotating)
 
 
 def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:

@@ -12,16 +12,10 @@ from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObj
 from keycluster.cluster.wire.hsm_custody import BeginBackup, Quorum, RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
-from keycluster.cluster.wire.hsm_rotation import (
-    DIGEST_BYTES,
-    BeginRotation,
-    DeliverRotation,
-    Rotation,
-    SettleSetAsideKeys,
-)
+from keycluster.cluster.wire.hsm_rotation import DIGEST_BYTES, BeginRotation, Rotation, SettleSetAsideKeys
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
-from keycluster.node.hsm.custody.rotation import check_rotation, delivered_chain, has_missed
+from keycluster.node.hsm.custody.rotation import check_rotation
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -54,8 +48,6 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
             text = f"back up all keys to {_recovery_key(stored_recovery_key(state.store.get))}"
         case BeginRotation():
             text = _rotation(request, state)
-        case DeliverRotation():
-            text = _delivery(request, state)
         case SettleSetAsideKeys(keep):
             keys = f"the keys that {state.me.node} has set aside"
             text = f"keep {keys}, which the retired CA may have planted" if keep else f"DESTROY {keys}"
@@ -90,40 +82,19 @@ def _rotation(request: BeginRotation, state: ReplicatedState) -> str:
     kept = ", ".join(f"{node} (key {fingerprint(m.identity_key)})" for node, m in members.items() if not m.is_removed)
     removed = ", ".join(node for node in state.azs() if members[node].is_removed)
     absent = ", ".join(node for node, m in members.items() if not m.is_removed and node not in rotation.present)
+    certificates = len(rotation.certificates) // DIGEST_BYTES
+    renew_by = datetime.fromtimestamp(rotation.renew_by_s, UTC)
     parts = [
         f"replace the CA by {fingerprint(rotation.ca)}, and give new masking keys to {kept}",
         *([f"remove {removed}, and DESTROY their copies of all keys"] if removed else []),
         *([f"discard the updates that {absent} accept until they reconnect"] if absent else []),
-        _kept_clients(rotation),
+        f"keep {len(rotation.regions)} regions connected",
+        f"accept {certificates} earlier client certificates until {renew_by:%Y-%m-%d %H:%M} UTC"
+        if rotation.renew_by_s
+        else "accept no earlier client certificate",
         _new_recovery_key(request.recovery_key),
     ]
     return "; ".join(parts)
-
-
-def _delivery(request: DeliverRotation, state: ReplicatedState) -> str:
-    chain, me = delivered_chain(request, state), state.me.node
-    members = [(fact.name.decode(errors="replace"), content_of(fact, MemberFact)) for fact in request.members]
-    kept = [(node, member) for node, member in members if not member.is_removed]
-    listed = ", ".join(f"{node!r} (key {fingerprint(member.identity_key)})" for node, member in kept)
-    removed = ", ".join(sorted(state.azs().keys() - dict(kept).keys()))
-    parts = [
-        f"have {me} replace its CA by {fingerprint(chain.ca)} of rotation {chain.generation}, and share EVERY KEY with "
-        f"{listed}",
-        *([f"remove {removed}, and DESTROY their copies of all keys"] if removed else []),
-        *([f"set aside the updates that {me} has accepted since"] if has_missed(request, state) else []),
-        _kept_clients(chain.rotations[-1]),
-    ]
-    return "; ".join(parts)
-
-
-def _kept_clients(rotation: Rotation) -> str:
-    certificates = len(rotation.certificates) // DIGEST_BYTES
-    renew_by = datetime.fromtimestamp(rotation.renew_by_s, UTC)
-    return f"keep {len(rotation.regions)} regions connected; " + (
-        f"accept {certificates} earlier client certificates until {renew_by:%Y-%m-%d %H:%M} UTC"
-        if rotation.renew_by_s
-        else "accept no earlier client certificate"
-    )
 
 
 def _object(name: bytes, state: ReplicatedState) -> str:

@@ -45,11 +45,10 @@ from keycluster.cluster.wire.hsm_officer import (
     RelayAccessRecords,
     WrapMaskingKey,
 )
-from keycluster.cluster.wire.hsm_rotation import ContinueRotation, DeliverRotation, ReadRotation
+from keycluster.cluster.wire.hsm_rotation import ContinueRotation, ReadRotation
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_approval, check_quorum, shortfall, stored_quorum
 from keycluster.node.hsm.custody.descriptions import describe
-from keycluster.node.hsm.custody.rotation import check_delivery
 from keycluster.node.hsm.facts import content_of, supersedes
 from keycluster.node.hsm.state.certificates import ClientCertificate, Lookup
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -91,8 +90,6 @@ class QuorumGate:
         """Consumes the approval of a request that needs one."""
         if isinstance(request, Introduce):
             check_introduction(request.record, self._state.store.get)
-        if isinstance(request, DeliverRotation):
-            check_delivery(request, self._state, certificate=client.certificate)
         if client.role is not HsmRole.OFFICER or not (quorums := self._quorums_for(request)):
             return
         wanted = client.public_key, _digest(request), quorums
@@ -108,8 +105,6 @@ class QuorumGate:
 
     async def challenge(self, client: ClientSession, announced: RequestChallenge) -> Challenges:
         request = _decode(announced)
-        if isinstance(request, DeliverRotation):
-            check_delivery(request, self._state, certificate=client.certificate)
         quorums = self._quorums_for(request)
         if not quorums:
             return Challenges(None)

@@ -12,17 +12,14 @@ from keycluster.cluster.wire.hsm_rotation import (
     SET_ASIDE_LISTED_MAX,
     BeginRotation,
     ContinueRotation,
-    DeliverRotation,
     ReadRotation,
     RegionSession,
     Rotation,
     RotationState,
     SettleSetAsideKeys,
 )
-from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.state.adoption import AdoptionSource
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version
@@ -56,7 +53,6 @@ class RotationCommands:
         self._token = token
         self.handlers: dict[type[HsmRequest], Handler] = {
             BeginRotation: self._begin,
-            DeliverRotation: self._deliver,
             ContinueRotation: self._continue,
             SettleSetAsideKeys: self._settle,
             ReadRotation: self._read,
@@ -67,11 +63,6 @@ class RotationCommands:
         check_rotation(request, self._state)
         await self._state.adopt([request.rotation, *request.members, request.recovery_key])
         await self._others.tell([request.recovery_key])  # Its new CA makes each member fetch the rotation first.
-        return Done()
-
-    async def _deliver(self, _client: ClientSession, request: DeliverRotation, _request_id: bytes) -> Done:
-        source = AdoptionSource(has_missed(request, self._state), is_complete=request.is_complete)
-        await self._state.adopt([*request.rotations, *request.members], source=source)
         return Done()
 
     async def _continue(self, _client: ClientSession, request: ContinueRotation, _request_id: bytes) -> Done:
@@ -133,28 +124,6 @@ def check_rotation(request: BeginRotation, state: ReplicatedState) -> None:
             raise _members_changed()
         members[NodeId(record.name.decode())] = new
     _check_absent(chain.rotations[-1], members, state.me.node)
-
-
-def check_delivery(request: DeliverRotation, state: ReplicatedState, *, certificate: bytes) -> None:
-    """Raises `HsmRefusal` or `RecordRefused` unless the client with this certificate may send the request."""
-    chain = delivered_chain(request, state)
-    if chain is state.chain or chain.issuer_of(certificate) != chain.generation:
-        raise HsmRefusal(HsmCode.NOT_ALLOWED, "these rotations don't lead from this member's CA to the caller's")
-    if any(record.kind is not FactKind.ROTATION for record in request.rotations) or any(
-        record.kind is not FactKind.MEMBER or content_of(record, MemberFact).transport_key for record in request.members
-    ):
-        raise HsmRefusal(HsmCode.INVALID, "these are not rotations, and member records without transport keys")
-
-
-def delivered_chain(request: DeliverRotation, state: ReplicatedState) -> CaChain:
-    return state.chain.extended(request.rotations, cluster_id=state.me.cluster_id)
-
-
-def has_missed(request: DeliverRotation, state: ReplicatedState) -> bool:
-    """Whether a rotation may have been completed without this member. All but the last one have been."""
-    chain = delivered_chain(request, state)
-    is_earlier_complete = chain.generation > state.chain.generation + 1
-    return request.is_complete or is_earlier_complete or state.me.node not in chain.rotations[-1].present
 
 
 def _check_absent(rotation: Rotation, members: Mapping[NodeId, MemberFact], me: NodeId) -> None:

@@ -64,7 +64,6 @@ _KNOWN_OTHERWISE: Final = (
     hsm_officer.ChangeMember,  # A restore removes every member.
     hsm_officer.RelayAccessRecords,  # The command that caused the records has its own entry.
     hsm_rotation.BeginRotation,  # The tenant directory has the rotations themselves.
-    hsm_rotation.DeliverRotation,
     hsm_rotation.ContinueRotation,
     hsm_rotation.SettleSetAsideKeys,  # No backup has keys that are set aside.
 )

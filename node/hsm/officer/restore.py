@@ -79,7 +79,7 @@ class RestorePlan:
             [entry.subject for entry in entries if entry.event is Event.RECOVERY_KEY_SET]
             for entries in (self.later, self.journal)
         )
-        is_replaced = any(key_id != own for key_id in later) or own in every[:-1]
+        is_replaced = (own not in later and bool(later)) or own in every[:-1] or own in later[:-1]
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
     def quorum(self) -> Quorum:

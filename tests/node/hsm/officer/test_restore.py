@@ -192,9 +192,11 @@ async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
             open_backup(read_backup(signed + backup_format._frame(signature)), SHARED_KEY, entropy=entropy)
 
 
-@pytest.mark.parametrize(("down", "is_repeated"), [((1, 2), True), ((2,), False)])
-async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated(tmp_path, down, is_repeated):
-    async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+@pytest.mark.parametrize(
+    ("azs", "down", "is_repeated"), [("abc", (1, 2), True), ("ac", (1,), True), ("abc", (2,), False)]
+)
+async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated(tmp_path, azs, down, is_repeated):
+    async with hsm_cluster(tmp_path, azs=azs) as cluster:
         await set_recovery_key(cluster.officer, cluster)
         before, missed = entry_for(RevokeCertificate("aa"), 1), entry_for(RevokeCertificate("bb"), 3)
         journal = [before, JournalEntry(2, Event.BACKUP, "01"), missed]
@@ -224,4 +226,6 @@ async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(
     own, other = (JournalEntry(0, Event.RECOVERY_KEY_SET, key) for key in (backup.file.recovery_key_id, "another"))
     assert RestorePlan(backup, journal=[own, other]).retires_recovery_key
     assert not RestorePlan(backup, journal=[other, own]).retires_recovery_key
+    assert not RestorePlan(backup, later=[other, own], journal=[other, own]).retires_recovery_key
+    assert RestorePlan(backup, later=[other], journal=[other]).retires_recovery_key
     assert not RestorePlan(backup, journal=[other]).retires_recovery_key  # A rotation's key has no entry.
