@@ -66,7 +66,7 @@ from keycluster.cluster.wire.hsm_officer import (
     WhoIsLoggedIn,
     WrapMaskingKey,
 )
-from keycluster.cluster.wire.hsm_rotation import BeginRotation, DeliverRotation, ReadRotation, SettleSetAsideKeys
+from keycluster.cluster.wire.hsm_rotation import BeginRotation, ReadRotation, SettleSetAsideKeys
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
@@ -87,7 +87,7 @@ from keycluster.node.hsm.users import Users
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
     RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions, ReadCustody, RequestChallenge,
-    SubmitApprovals, ReadAccessRecords, RelayAccessRecords, ReadHealth, ReadRotation, DeliverRotation,
+    SubmitApprovals, ReadAccessRecords, RelayAccessRecords, ReadHealth, ReadRotation,
 )  # fmt: skip
 """Requests that a member serves after startup, before it has fetched the records that it missed from its peers.
 
@@ -106,9 +106,6 @@ CANCELLED: Final = "Cancelled"
 """The logged outcome of a command whose connection closed while it ran. It may have taken effect."""
 FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
 """Requests that a removed member still serves."""
-FOR_ANY_CA: Final = (ReadRotation, DeliverRotation, SubmitApprovals)
-"""Requests for which the officer needn't have this member's CA. `QuorumGate` checks the CA of a delivery, and accepts
-approvals only for a challenge that the same client has got."""
 
 
 class CommandHandler:
@@ -200,12 +197,11 @@ class CommandHandler:
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
         """Raises `HsmRefusal` unless the client may send this kind of request now."""
         trouble = self._members.trouble()
-        if (
-            client.role in (None, HsmRole.MEMBER) and not client.is_application
-        ):  # Members join, and rotations erase some.
+        # Members join, and rotations erase some.
+        if client.role in (None, HsmRole.MEMBER) and not client.is_application:
             client.role = HsmRole.MEMBER if self._members.knows(client.public_key) else None
         # A member is identified by its key alone. An application is refused below while this member may lag.
-        if client.role is not HsmRole.MEMBER and kind not in FOR_ANY_CA and not (trouble and client.is_application):
+        if client.role is not HsmRole.MEMBER and kind is not ReadRotation and not (trouble and client.is_application):
             self._members.check_issuer(client.certificate, now_s=self._clock.wall() // SECOND)
         if client.is_application:
             if client.role is None:
@@ -231,7 +227,7 @@ class CommandHandler:
         if self._log.trouble and type(request) not in UNLOGGED:
             return HsmRefusal(HsmCode.NOT_READY, self._log.trouble)  # Don't execute anything that can't be logged.
         try:
-            self.check(client, _checked_as(request))
+            self.check(client, type(request))
             self._custody.gate.admit(client, request)
             response = await self._handlers[type(request)](client, request, request_id)
             if isinstance(response, Spread) and _must_be_durable(client, request):
@@ -338,12 +334,6 @@ class CommandHandler:
         return LoggedIn(self._users.logged_in(request.user))
 
 
-def _checked_as(request: HsmRequest) -> type[HsmRequest]:
-    """The challenge for a delivery is open to the same clients as the delivery."""
-    is_delivery = isinstance(request, RequestChallenge) and request.operation == DeliverRotation.__name__
-    return DeliverRotation if is_delivery else type(request)
-
-
 def _wrapped_keys_in(response: HsmMessage | HsmRefusal | None) -> int:
     return sum(has_key(fact) and bool(fact.signature) for fact in response.facts) if isinstance(response, Facts) else 0
 
@@ -379,8 +369,6 @@ def _subject(request: HsmRequest) -> str:
             subject = request.fact.name.decode(errors="replace")
         case BeginRotation():
             subject = f"rotation {request.rotation.version}"
-        case DeliverRotation():
-            subject = f"rotation {request.rotations[-1].version}"
         case SettleSetAsideKeys():
             subject = "keep" if request.keep else "discard"
         case WrapMaskingKey():

@@ -251,7 +251,7 @@ class MembershipCommands:
             return not is_left_out and (in_other_az or not store.is_withheld(fact))
 
         facts, last = self._page(request.after, is_wanted)
-        is_trusted = caller is not None and self._sharing.trusts(caller, request.ca_id)
+        is_trusted = caller is not None and not self._sharing.has_missed_rotation(caller, request.ca_id)
         shown = facts if is_member else tuple(map(without_key, facts))
         return Facts(members, shown, last, chain.id, rotations, is_trusted)
 

@@ -1,7 +1,7 @@
 """The tenant directory, which belongs to the officer and not to any node.
 
     ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
-    officer.sealed    the CA's private key and the rotations, encrypted under the officer's passphrase
+    officer.sealed    the CAs' private keys and the rotations, encrypted under the officer's passphrase
     members.json      a cache of the members' addresses and log checkpoints, rewritten by each command
     journal.jsonl     the backups, revocations and deletions that were made from here (`officer/journal.py`)
     kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
@@ -74,6 +74,7 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
     rotations: tuple[Fact, ...] = ()
     proposed: "ProposedRotation | None" = None
     is_rotating: bool = False
+    retired_keys: tuple[bytes, ...] = ()
 
 
 class ProposedRotation(Struct, frozen=True, array_like=True):
@@ -99,6 +100,8 @@ class Tenant:
     proposed: ProposedRotation | None = None
     is_rotating: bool = False
     """Whether the members have accepted the last rotation, but it hasn't ended with a backup."""
+    retired_keys: tuple[bytes, ...] = field(default=(), compare=False, repr=False)
+    """The keys of the most recent retired CAs, oldest first, for members that outlive all those with the current CA."""
 
     @property
     def chain(self) -> CaChain:
@@ -106,9 +109,19 @@ class Tenant:
         return CaChain(first, self.rotations)
 
     def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
-        """Returns the tenant with the CA of a `ROTATION` record, and without the retired CA's key."""
+        """Returns the tenant with the CA of a `ROTATION` record."""
         authority = Authority(AuthorityName.PEER, content_of(record, Rotation).ca, private_key)
-        return Tenant(self.cluster_id, authority, (*self.rotations, record), is_rotating=True)
+        retired_keys = (*self.retired_keys, self.authority.private_key)
+        return Tenant(self.cluster_id, authority, (*self.rotations, record), None, True, retired_keys)
+
+    def earlier(self, ca: bytes) -> "Tenant | None":
+        """Returns the tenant as it was under a retired CA, or None if that CA's key isn't here."""
+        generation = self.chain.cas.index(ca)
+        kept = len(self.retired_keys) - (len(self.rotations) - generation)
+        if kept < 0:
+            return None
+        authority = Authority(AuthorityName.PEER, ca, self.retired_keys[kept])
+        return Tenant(self.cluster_id, authority, self.rotations[:generation], retired_keys=self.retired_keys[:kept])
 
     @property
     def ca(self) -> bytes:
@@ -195,7 +208,15 @@ def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk
     """Replaces `officer.sealed` atomically, and then `ca.pem`. Raises `SealError` if the passphrase is unsuitable."""
     seal = new_passphrase_seal(passphrase, entropy=entropy)
     private_key = tenant.authority.private_key
-    content = _Sealed(tenant.cluster_id, tenant.ca, private_key, tenant.rotations, tenant.proposed, tenant.is_rotating)
+    content = _Sealed(
+        tenant.cluster_id,
+        tenant.ca,
+        private_key,
+        tenant.rotations,
+        tenant.proposed,
+        tenant.is_rotating,
+        tenant.retired_keys,
+    )
     disk.make_folder(folder)
     disk.replace(folder / OFFICER_NAME, seal_bytes(msgspec.msgpack.encode(content), seal, entropy=entropy))
     write_ca(folder, tenant, disk=disk)
@@ -221,7 +242,9 @@ def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
     except (SealError, msgspec.MsgspecError):
         raise TenantMissing(f"the passphrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
     authority = Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key)
-    return Tenant(sealed.cluster_id, authority, sealed.rotations, sealed.proposed, sealed.is_rotating)
+    return Tenant(
+        sealed.cluster_id, authority, sealed.rotations, sealed.proposed, sealed.is_rotating, sealed.retired_keys
+    )
 
 
 def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:

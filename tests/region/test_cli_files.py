@@ -98,7 +98,7 @@ OTHERS = {
         "--approvals", "hsm backup new-key --shares-to", "hsm backup create FILE", "hsm backup verify FILE",
         "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
         "hsm quorum approve --key-file", "hsm quorum approve --out", "hsm rotate --backup", "hsm rotate --shares-to",
-        "hsm rotate --new-passphrase-file",
+        "hsm rotate --new-passphrase-file", "hsm rotate --for-survivors",
     },
     "custodians' public keys (tests/cli/test_custodians.py)": {
         "region init --custodian", "recovery-key create --custodian", "hsm backup new-key --custodian",

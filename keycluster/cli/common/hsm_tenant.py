@@ -24,7 +24,7 @@ from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
-from keycluster.node.hsm.officer.journal import Event, JournalEntry, append_entry, entry_for
+from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.tenant import (
     KnownCluster,
@@ -34,6 +34,7 @@ from keycluster.node.hsm.tenant import (
     read_known,
     update_tenant,
     write_known,
+    write_tenant,
 )
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_link import LinkLost
@@ -217,6 +218,13 @@ class OfficerSession:
             self._folder, tenant, self._passphrase.encode(), disk=environment.disk, entropy=environment.entropy
         )
         self.tenant = tenant
+
+    def write_copy(self, folder: Path, tenant: Tenant, known: KnownCluster) -> None:
+        """Creates a tenant directory with this one's passphrase and journal. Raises `TenantMissing` or `OSError`."""
+        disk = self._environment.disk
+        write_tenant(folder, tenant, self._passphrase.encode(), disk=disk, entropy=self._environment.entropy)
+        write_known(folder, KnownCluster(tenant.cluster_id, known.members), disk=disk)
+        disk.replace(folder / JOURNAL_NAME, disk.read(self._folder / JOURNAL_NAME) or b"")
 
     def finish_rotation(self) -> None:
         self._passphrase = self._next_passphrase

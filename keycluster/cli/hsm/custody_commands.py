@@ -92,6 +92,12 @@ def _add_rotate(
     rotate.add_argument(
         "--resume", action="store_true", help="begin no rotation, but bring the last one to the members that missed it"
     )
+    rotate.add_argument(
+        "--for-survivors",
+        type=Path,
+        metavar="DIR",
+        help="if all members that have the new CA are lost: write a tenant directory for those that missed it",
+    )
     for flag, verb in (("--keep-keys", "return to the cluster"), ("--discard-keys", "destroy")):
         help_text = f"with --resume: {verb} the keys that this member has set aside (repeatable)"
         rotate.add_argument(flag, action="append", default=[], metavar="NODE", help=help_text)

@@ -20,16 +20,17 @@ from keycluster.cluster.wire.hsm_rotation import RotationState
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.journal import JOURNAL_NAME
 from keycluster.node.hsm.officer.rotation import (
     RotationPlan,
     RotationProgress,
     begin_rotation,
     continue_rotation,
-    deliver_rotation,
     plan_rotation,
     remove_cut_off_members,
     settle_proposal,
     settle_set_aside_keys,
+    survivors_tenant,
     valid_certificates,
 )
 from keycluster.node.hsm.state.certificates import ClientCertificate
@@ -54,6 +55,8 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
     if both := sorted({*options.keep_keys} & {*options.discard_keys}):
         raise CommandFailed(f"the keys of {both[0]} can't be both kept and discarded", status=2)
+    if options.for_survivors is not None:
+        return _write_survivors_tenant(options, output)
     session = OfficerSession(options)
     if options.new_passphrase_file is not None:
         session.change_passphrase(read_secret(options.new_passphrase_file, "New passphrase"))
@@ -63,7 +66,6 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     if options.resume and not session.tenant.rotations:
         raise CommandFailed("there is no rotation to resume")
     if options.resume or session.tenant.is_rotating:
-        session.run(lambda officer, _known, _environment: deliver_rotation(officer, progress=partial(_say, output)))
         _check_resumable(options, session)
     if options.resume and not session.tenant.is_rotating:
         return _report(output, session, session.run(partial(_continue, options, output)), {}, [])
@@ -86,6 +88,31 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     lines.append(f"other copies of {options.tenant} are now useless: back it up again")
     value = {"Backup": {"File": str(options.backup), **backup_json(backup, fetched.content)}}
     return _report(output, session, progress, value, lines, exposed_to=progress.removed)
+
+
+def _write_survivors_tenant(options: argparse.Namespace, output: Output) -> int:
+    if options.resume or options.backup or options.remove or options.new_passphrase_file:
+        raise CommandFailed("--for-survivors only writes a tenant directory: give it alone", status=2)
+    session, directory = OfficerSession(options), options.for_survivors
+
+    async def act(
+        officer: Officer, known: KnownCluster, _environment: Environment
+    ) -> tuple[list[NodeId], list[NodeId]]:
+        tenant, survivors = await survivors_tenant(officer)
+        session.write_copy(directory, tenant, known)
+        return survivors, [member.node for member in officer.members if member.node not in survivors]
+
+    survivors, lost = session.run(act)
+    lines = [
+        f"{directory} manages {', '.join(survivors)} with the retired CA; {options.tenant} is unchanged",
+        "the retired CA, masking keys and recovery key are in force there, and members that you removed may be back",
+        f"If {', '.join(lost) or 'the others'} can't be started again, run with --tenant {directory}:",
+        "  1. keycluster hsm remove NODE --force, for each lost member, and erase its disk and token",
+        "  2. keycluster hsm rotate, immediately",
+        f"  3. repeat the revocations that the survivors have missed: {JOURNAL_NAME} lists yours",
+    ]
+    output.result({"Tenant": str(directory), "Survivors": survivors, "Lost": lost}, lines=list(map(printable, lines)))
+    return 0
 
 
 def _check_resumable(options: argparse.Namespace, session: OfficerSession) -> None:

@@ -27,7 +27,7 @@ JOURNAL_NAME: Final = "journal.jsonl"
 class Event(StrEnum):
     BACKUP = "backup"
     CUT_OFF_BACKUP = "cut-off-backup"
-    """A backup without members that could have acknowledged a revocation on their own."""
+    """A backup from members that may have missed an acknowledged revocation (`is_cut_off`)."""
     USER_RESET = "user-reset"
     USER_DELETED = "user-deleted"
     CRYPTO_USER_RESET = "crypto-user-reset"
@@ -95,6 +95,8 @@ require(
 
 def entry_for(request: HsmRequest, now_s: int) -> JournalEntry | None:
     """Returns the entry for a request that may have taken effect, or None if it needs none."""
+    if isinstance(request, hsm_applications.SetCryptoUser) and request.is_new:  # It revokes no password.
+        return None
     effect = EFFECTS.get(type(request))
     return None if effect is None else JournalEntry(now_s, effect[0], effect[1](request))
 

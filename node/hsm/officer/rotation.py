@@ -4,7 +4,6 @@ The functions raise `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -22,7 +21,6 @@ from keycluster.cluster.wire.hsm_rotation import (
     ROTATIONS_MAX,
     BeginRotation,
     ContinueRotation,
-    DeliverRotation,
     ReadRotation,
     RegionSession,
     Rotation,
@@ -189,11 +187,10 @@ async def begin_rotation(
         _member_records(officer, plan, new),
         new.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, new_recovery_key(new), version=now // SECOND),
     )
-    new = replace(new, members=request.members)
     async with officer.link(plan.present[0]) as link:
         await link.have_approved(request)
         hand_out_shares()  # First: a cluster must never have a recovery key that nobody can reconstruct.
-        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node, new.members)))
+        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node)))
         # Even a refusal leaves the proposal in place: the member may have failed only to log its success.
         await link.ask(request, Done, deadline=trio.current_time() + BEGIN_S_MAX)
     save(new)
@@ -221,7 +218,7 @@ async def settle_proposal(officer: Officer, *, save: Save) -> None:
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
         return
-    new = tenant.rotated(proposed.record, proposed.private_key, proposed.members)
+    new = tenant.rotated(proposed.record, proposed.private_key)
     states = await officer.ask_each(read_rotation)
     if any(state.ca == new.ca for state in states.received.values()):
         save(new)
@@ -233,39 +230,21 @@ async def settle_proposal(officer: Officer, *, save: Save) -> None:
         )
 
 
-async def deliver_rotation(officer: Officer, *, progress: Callable[[str], None] = lambda _: None) -> None:
-    """Has one member adopt the last rotation, if no responding member has. The others then learn of it from that one.
+async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
+    """Returns the tenant with the retired CA that the surviving members obey, and those members.
 
-    A peer is the better source, because it vouches for the member's updates.
+    No member can vouch for their updates or give them the rotation. They must be rotated again, as a cluster of their
+    own.
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
-    lagging = [m for m in officer.members if m.node in states and states[m.node].ca in tenant.chain.cas[:-1]]
-    if not lagging or not tenant.members or any(state.ca == tenant.ca for state in states.values()):
-        return
-    member = min(lagging, key=lambda each: each.node not in tenant.chain.rotations[-1].present)
-    living, records = {each.node for each in officer.members}, []
-    for record in tenant.members:
-        content = content_of(record, MemberFact)
-        if content.is_removed or record.name.decode() in living:
-            records.append(record)
-        else:  # It has been removed since the rotation.
-            removed = msgspec.structs.replace(content, is_removed=True)
-            records.append(
-                tenant.signer.say(record.kind, record.name, removed, version=removal_version(record.version))
-            )
-    progress(f"no responding member has rotation {tenant.chain.generation}: delivering it to {member.node}")
-    request = DeliverRotation(tenant.rotations, tuple(records), is_complete=not tenant.is_rotating)
-    with suppress(LinkLost):  # A member that sets updates aside closes its connections.
-        async with officer.link(member) as link:
-            await link.have_approved(request)
-            await link.ask(request, Done, deadline=trio.current_time() + BEGIN_S_MAX)
-    until = trio.current_time() + PATIENCE_S
-    while trio.current_time() < until:
-        state = (await officer.ask_each(read_rotation, [member])).received.get(member.node)
-        if state is not None and state.ca == tenant.ca:
-            return
-        await trio.sleep(POLL_S)
-    raise OfficerFailed(f"{member.node} hasn't adopted the rotation: run the command again")
+    if current := [node for node, state in states.items() if state.ca == tenant.ca]:
+        raise OfficerFailed(f"{', '.join(current)} has the current CA, and passes it on to the members that it reaches")
+    obeyed = [ca for ca in tenant.chain.cas if any(state.ca == ca for state in states.values())]
+    if not obeyed:
+        raise OfficerFailed("no member with a retired CA responds")
+    if (earlier := tenant.earlier(obeyed[-1])) is None:
+        raise OfficerFailed("this tenant directory was restored from a backup, and lacks the key of that retired CA")
+    return earlier, [node for node, state in states.items() if state.ca in obeyed]
 
 
 async def continue_rotation(

@@ -5,23 +5,18 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 
 import trio
-from msgspec.structs import replace
 
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME
+from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import (
-    FACT_VERSION_MAX,
     OFFICER,
-    CryptoUserFact,
     Fact,
     FactKind,
     MemberFact,
-    UserFact,
 )
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.facts import (
     RecordId,
     RecordRefused,
-    RecordSigner,
     check_record,
     content_of,
     has_key,
@@ -35,14 +30,12 @@ from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 
 @dataclass(frozen=True, slots=True)
 class AdoptionSource:
-    """The peer or officer from which a member learns of a rotation that it didn't begin."""
+    """The peer from which a member learns of a rotation that it didn't begin."""
 
     was_missed: bool
     """Whether the retired CA may have commanded the member after the rotation was complete."""
-    peer_records: Mapping[RecordId, Fact] | None = None
-    """All records of the peer, unverified. None if the officer delivers the rotation."""
-    is_complete: bool = False
-    """Whether the officer has completed the rotation. A peer's records show that themselves."""
+    peer_records: Mapping[RecordId, Fact]
+    """All records of the peer, unverified."""
 
 
 def adoption(
@@ -51,7 +44,7 @@ def adoption(
     records: Sequence[Fact],
     *,
     cluster_id: str,
-    signer: RecordSigner,
+    me: NodeId,
     source: AdoptionSource | None,
 ) -> StoreUpdate:
     """Returns the update that stores a longer chain, with those of `records` that its CA has signed.
@@ -66,8 +59,8 @@ def adoption(
     written: dict[RecordId, Fact] = {}
     merge(written, [*chain.records, *signed])
     before, after = _identity_keys(store.of(FactKind.MEMBER)), _identity_keys(signed)
-    if signer.origin not in after:
-        raise RecordRefused(f"the new CA doesn't know the member {signer.origin}")
+    if me not in after:
+        raise RecordRefused(f"the new CA doesn't know the member {me}")
     began = chain.rotations[sum(1 for _ in store.of(FactKind.ROTATION))].time
 
     def is_foreign(record: Fact) -> bool:
@@ -85,10 +78,6 @@ def adoption(
     if source is None:
         if must_reread:
             raise RecordRefused("this member has records from a member that the new CA doesn't know")
-    elif source.peer_records is None:
-        merge(written, _substitutes(withdrawn.values(), signer))
-        if source.is_complete:
-            merge(written, [signer.say(FactKind.MASKING_GENERATION, RECORD_NAME, version=chain.generation)])
     else:
         keys = {**after, OFFICER: chain.officer_key}
         for name, record in source.peer_records.items():
@@ -112,29 +101,9 @@ def _is_suspect(record: Fact, source: AdoptionSource | None, *, is_later: bool) 
     """Whether a record must be set aside. `is_later` says that the member stored it after the rotation's time."""
     if source is None or not source.was_missed:
         return False
-    if source.peer_records is None:  # Nothing could replace these, and they only take access away.
-        return is_later and record.kind not in (FactKind.QUORUM, FactKind.REVOCATION)
     # The officers didn't see a quorum setting that only this member has, however old it is.
     is_vouched_for = source.peer_records.get((record.kind, record.name)) == record
     return not is_vouched_for and (is_later or record.kind is FactKind.QUORUM)
-
-
-def _substitutes(withdrawn: Iterable[Fact], signer: RecordSigner) -> Iterator[Fact]:
-    """Yields the records that replace withdrawn ones if no peer can: the users are locked, and the rules remain.
-
-    A crypto user's deletion is left out, because it would orphan the user's keys at a peer that returns.
-    """
-    for record in withdrawn:
-        content: UserFact | CryptoUserFact | bytes
-        if record.kind is FactKind.USER:
-            content = replace(content_of(record, UserFact), is_locked=True)
-        elif record.kind is FactKind.CRYPTO_USER and not (user := content_of(record, CryptoUserFact)).is_deleted:
-            content = replace(user, is_locked=True)
-        elif record.kind in (FactKind.QUORUM, FactKind.REVOCATION):  # The new CA doesn't know their origin.
-            content = record.content
-        else:
-            continue
-        yield signer.say(record.kind, record.name, content, version=min(record.version + 1, FACT_VERSION_MAX))
 
 
 def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:

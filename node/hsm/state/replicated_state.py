@@ -181,11 +181,21 @@ class ReplicatedState:
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether a member that obeys this CA may send records, and keep its own when it adopts the current CA."""
+        """Whether a member that obeys this CA may send records."""
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
         since = self.chain.ids.index(ca_id)
         return self.is_in_transition(since=since) and self.chain.has_taken_part(node, since=since)
+
+    def has_missed_rotation(self, node: NodeId, ca_id: bytes) -> bool:
+        """Whether a member that obeys this retired CA must set its later updates aside.
+
+        One that took part may have acknowledged them, so it keeps them unless the rotation is known to be complete.
+        """
+        if ca_id not in self.chain.ids:
+            return True
+        since = self.chain.ids.index(ca_id)
+        return self._token.masking_generation > since or not self.chain.has_taken_part(node, since=since)
 
     @property
     def may_create_keys(self) -> bool:
@@ -212,7 +222,7 @@ class ReplicatedState:
                 return
             async with self._writing:
                 await self._write(
-                    adoption(self.store, chain, records, cluster_id=me.cluster_id, signer=self._signer, source=source)
+                    adoption(self.store, chain, records, cluster_id=me.cluster_id, me=me.node, source=source)
                 )
                 self.chain = chain
                 self._note_members()

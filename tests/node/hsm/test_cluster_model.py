@@ -32,7 +32,6 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
     certificate_name,
 )
-from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
@@ -44,7 +43,7 @@ from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster
 from keycluster.node.hsm.officer.journal import JournalEntry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink
-from keycluster.node.hsm.officer.rotation import continue_rotation, deliver_rotation, settle_set_aside_keys
+from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys, survivors_tenant
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.objects import Account
@@ -365,8 +364,6 @@ class Model:
 
     async def back_up(self) -> None:
         await self.heal()
-        if not any(any(node.sharing.store.of(FactKind.RECOVERY_KEY)) for node in self.living.values()):
-            await set_recovery_key(self.officer, self.cluster)  # A delivered rotation has none.
         self.backup = Backup((await fetch_backup(self.officer)).content, deepcopy(self.items))
 
     async def rotate(self) -> None:
@@ -394,7 +391,7 @@ class Model:
     async def lose_rotation(self) -> None:
         """Loses the member that begins a rotation, before any other has learnt of it."""
         await self.heal()
-        cluster, ask = self.cluster, OfficerLink.ask
+        cluster, ask, members = self.cluster, OfficerLink.ask, self.officer.members
 
         async def cut_first(link, request, *arguments, **named):
             if type(request) is BeginRotation:
@@ -406,10 +403,10 @@ class Model:
             await begin(cluster, officer=self.officer)
         [first] = self.rotated()
         await self._lose(first)
-        await deliver_rotation(self.officer)
-        await self._drop_stranded()
+        cluster.tenant, _ = await survivors_tenant(self.officer)
+        self.officer = Officer(cluster.tenant, members, environment=cluster.environment, hooks=self.officer.hooks)
         await self.reconnect()
-        self.counts["delivered"] += 1
+        self.counts["lost a rotation"] += 1
 
     async def use_retired_ca(self) -> None:
         """Revokes an item at the members that missed the rotation. That must not reach a member that has it."""

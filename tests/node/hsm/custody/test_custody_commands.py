@@ -20,7 +20,9 @@ from tests.support.node.hsm.custody import quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.node.hsm.rotations import (
     LATER,
-    begin_at_a_member_that_is_then_lost,
+    begin_at_a_member_that_is_cut_off,
+    decrypts,
+    make_key,
     set_a_key_aside,
 )
 from tests.support.ports import free_address
@@ -263,32 +265,38 @@ async def test_officers_approve_through_files(tmp_path, hsm):
         assert "within 1 s" in await hsm(f"quorum show {TENANT}")
 
 
-async def test_rotate_resumes_with_the_only_survivor(tmp_path, hsm):
-    async with hsm_cluster(tmp_path / "members") as cluster:
-        create_tenant_directory(cluster)
-        await cluster.stop(1)
-        rotate = f"rotate --backup later --shares 1/1 --shares-to new {TENANT}"
-        await hsm(rotate + " " + re.search(r"--confirm \w+", await hsm(rotate, 1))[0], 1)
-        await cluster.stop(0)
-        await cluster.start(1)
-        assert "rotate --resume" in await hsm(f"remove hsm-a --force {TENANT}", 1)
-        assert "delivering it to hsm-b" in await hsm(f"rotate --resume {TENANT}", 1)
-        await hsm(f"remove hsm-a --force {TENANT}", 1)
-        assert "rotation 1 is complete" in await hsm(f"rotate --resume {TENANT}")
-        await hsm(f"backup new-key --shares 1/1 --shares-to newer {TENANT}")
-        await hsm(f"backup create last {TENANT}")
+async def rotate_with(hsm, tenant, name, status=0):
+    rotate = f"rotate --backup {name}.backup --shares 1/1 --shares-to {name} {tenant}"
+    return await hsm(rotate + " " + re.search(r"--confirm \w+", await hsm(rotate, 1))[0], status)
 
 
-async def test_rotate_ends_after_the_member_that_began_it_is_lost(tmp_path, hsm):
+@pytest.mark.parametrize("loss", ["after the rotation", "at its start"])
+async def test_the_survivors_of_all_rotated_members_are_rotated_again(tmp_path, hsm, loss):
     async with hsm_cluster(tmp_path / "members", azs="abc") as cluster:
-        await begin_at_a_member_that_is_then_lost(cluster)
-        create_tenant_directory(cluster)
-        resume = f"rotate --resume --backup later {TENANT}"
-        assert "isn't complete (hsm-a" in await hsm(resume, 1)
-        await hsm(f"remove hsm-a --force {TENANT}", 1)
-        await hsm(f"backup new-key --shares 1/1 --shares-to newer {TENANT}")
-        assert "later is written" in await hsm(resume, 1)
-        await hsm(f"status {TENANT}")
+        first, ciphertext = cluster.tenant, await make_key(cluster, LATER)
+        if loss == "at its start":
+            await begin_at_a_member_that_is_cut_off(cluster)
+            create_tenant_directory(cluster)
+        else:
+            create_tenant_directory(cluster)
+            await cluster.stop(2)
+            await rotate_with(hsm, TENANT, "first", 1)
+            await cluster.stop(1)
+        assert "hsm-a has the current CA" in await hsm(f"rotate --for-survivors survivors {TENANT}", 1)
+        await cluster.stop(0)
+        if 2 not in cluster.running:
+            await cluster.start(2)
+        assert "rotate --for-survivors" in await hsm(f"remove hsm-a --force {TENANT}", 1)
+        await hsm(f"rotate --for-survivors survivors {TENANT}")
+        assert "has a tenant already" in await hsm(f"rotate --for-survivors survivors {TENANT}", 1)
+        survivors = TENANT.replace("--tenant tenant", "--tenant survivors")
+        for node in ("hsm-a", *(["hsm-b"] if 1 not in cluster.running else [])):
+            await hsm(f"remove {node} --force {survivors}", 1)
+        cluster.tenant = first
+        async with cluster.link(2):  # A region that is logged in stays connected.
+            assert "rotation 1 is complete" in await rotate_with(hsm, survivors, "again")
+        assert cluster.running[2].sharing.chain.ca != first.ca
+        assert await decrypts(cluster, LATER, ciphertext, 2)
 
 
 async def test_commands_name_the_set_aside_keys_that_they_leave_out(tmp_path, hsm):

@@ -1,8 +1,6 @@
 """The invariants of docs/internals/decisions/hsm-rotation.md, under partitions and the loss of members."""
 
-import copy
 import shutil
-from dataclasses import replace
 
 import pytest
 import trio
@@ -10,24 +8,22 @@ import trio
 from keycluster.cluster.wire.hsm import DeleteKey, Done, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey, Spread
 from keycluster.cluster.wire.hsm_applications import Attributes, Creation, DeleteObject, GenerateKey, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import SetQuorum
-from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind, MemberFact, UserFact
+from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact, UserFact
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import (
     DeleteUser,
     Facts,
     Introduce,
     ReadFacts,
-    ReadStatus,
     RevokeCertificate,
     SetPassword,
 )
-from keycluster.cluster.wire.hsm_rotation import BeginRotation, DeliverRotation
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, stored_quorum
+from keycluster.cluster.wire.hsm_rotation import BeginRotation
+from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
-from keycluster.node.hsm.officer import rotation
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.link import OfficerLink
-from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys
+from keycluster.node.hsm.officer.rotation import continue_rotation
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.identity.pki import public_key_of
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
@@ -37,7 +33,7 @@ from tests.support.node.hsm.rotations import (
     EARLIER,
     LATER,
     as_officer,
-    begin_at_a_member_that_is_then_lost,
+    begin_at_a_member_that_is_cut_off,
     decrypts,
     make_key,
     partition,
@@ -173,60 +169,21 @@ async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation
             assert await decrypts(hsm, EARLIER, ciphertext, place)
 
 
-async def test_the_officer_delivers_an_unfinished_rotation_under_the_quorum(tmp_path):
-    async with hsm_cluster(tmp_path, azs="abc") as hsm:
-        await require_two_of_three(hsm)
-        thief, asked = hsm.officer, []
-        await begin_at_a_member_that_is_then_lost(hsm, officer=officer_with(hsm, "alice", "bob"))
-        ciphertext = await make_key(hsm, EARLIER, 1)
-        request = DeliverRotation(hsm.tenant.rotations, hsm.tenant.members, is_complete=False)
-        assert (await as_officer(thief, hsm.members[1], request)).code is HsmCode.NOT_ALLOWED
-        with pytest.raises(ApprovalFailed):
-            await rotation.deliver_rotation(hsm.officer)
-        officer = officer_with(hsm, "alice", "bob", asked=asked)
-        await rotation.deliver_rotation(officer)
-        assert "have hsm-b replace its CA" in asked[0].challenges[0].command
-        await reconnect(hsm)
-        await officer.remove("hsm-a", force=True)
-        progress = await continue_rotation(officer, environment=hsm.environment)
-        assert (progress.is_complete, progress.set_aside) == (True, {})
-        assert await decrypts(hsm, EARLIER, ciphertext, 2)
-        assert (await as_officer(thief, hsm.members[2], ReadStatus())).code is HsmCode.NOT_ALLOWED
-
-
-async def test_a_survivor_that_missed_the_rotation_keeps_its_keys_and_grants_nothing(tmp_path):
-    async with application_cluster(tmp_path, azs="abcd") as cluster:
-        hsm = cluster.hsm
-        await cluster.user("web")
-        earlier, stolen = await make_key(hsm, EARLIER), copy.copy(hsm)
-        await partition(hsm, [0, 1], [2, 3])
-        async with hsm.link(0):
-            await rotate(hsm, remove=["hsm-d"], patience_s=0.3)
-        hsm.tenant = replace(hsm.tenant, is_rotating=False)
-        later = await make_key(hsm, LATER, 2)
-        for request in (
-            SetPassword("mallory", PASSWORD),
-            SetCryptoUser("web", "its own password", is_new=False),
-            RevokeCertificate("ab" * 16),
-        ):
-            assert isinstance(await as_officer(stolen.officer, hsm.members[2], request), Spread)
-        officer = hsm.officer
-        await hsm.stop(3)
-        await hsm.stop(1)
-        await officer.remove("hsm-b", force=True)
-        await hsm.stop(0)
-        await rotation.deliver_rotation(officer)
-        state = hsm.running[2].sharing
-        assert list(state.azs()) == ["hsm-a", "hsm-c"]
-        assert content_of(state.store.get(FactKind.USER, b"mallory"), UserFact).is_locked
-        assert content_of(state.store.get(FactKind.CRYPTO_USER, b"web"), CryptoUserFact).is_locked
-        assert any(state.store.of(FactKind.REVOCATION))
-        await officer.remove("hsm-a", force=True)
-        progress = await continue_rotation(officer, environment=hsm.environment)
-        assert (progress.waiting, progress.set_aside["hsm-c"].set_aside_listed) == ({}, (f"key {LATER.hex()}",))
-        await settle_set_aside_keys(officer, "hsm-c", keep=True)
-        assert await decrypts(hsm, EARLIER, earlier, 2)
-        assert await decrypts(hsm, LATER, later, 2)
+async def test_a_member_that_took_part_keeps_its_updates_if_it_learns_from_one_that_did_not(tmp_path):
+    async with application_cluster(tmp_path, azs="abc") as cluster:
+        hsm, web = cluster.hsm, await cluster.user("web", places=[1])
+        key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
+        await hsm.stop(2)
+        await hsm.until(lambda: "hsm-c" not in hsm.running[0].others.reached)
+        await begin_at_a_member_that_is_cut_off(hsm)
+        await hsm.start(2)
+        await hsm.until(lambda: hsm.running[2].others.has_caught_up and "hsm-c" in hsm.running[1].others.reached)
+        await web.delete(key.name)
+        hsm.cuts.remove({"hsm-a", "hsm-c"})
+        await hsm.until(lambda: all(node.sharing.chain.generation == 1 for node in hsm.running.values()))
+        assert hsm.running[1].sharing.store.get(FactKind.OBJECT_DELETED, key.name)
+        hsm.cuts.clear()
+        await hsm.until(lambda: not any(key.name in node.sharing.objects.by_name for node in hsm.running.values()))
 
 
 async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):

@@ -50,7 +50,7 @@ async def reconnect(hsm, place=2):
     await hsm.until(lambda: hsm.running[place].others.has_caught_up)
 
 
-async def begin_at_a_member_that_is_then_lost(hsm, **how):
+async def begin_at_a_member_that_is_cut_off(hsm, **how):
     adopt = hsm.running[0].sharing.adopt
 
     async def cut_first(*arguments, **named):
@@ -60,7 +60,6 @@ async def begin_at_a_member_that_is_then_lost(hsm, **how):
     hsm.running[0].sharing.adopt = cut_first
     async with hsm.link(0):
         await begin(hsm, **how)
-    await hsm.stop(0)
 
 
 async def set_a_key_aside(hsm):
