@@ -37,7 +37,7 @@ def load(browser: Browser, name: str) -> tuple[float, str]:
     view = browser.get(f"{PAGES[name]}node={NODE}")
     seconds = time.perf_counter() - begun
     assert view.status == 200, view
-    is_partial = any(text in view.text for text in ("Searching older", "Searched back", "Counting usage"))
+    is_partial = any(text in view.text for text in ("Searching the records", "Searched back", "Counting usage"))
     return seconds, f"{len(view.rows())} rows{', continues' if is_partial else ''}"
 
 

@@ -30,7 +30,7 @@ def test_from_a_new_key_to_its_audit_record(site, tab):
     page.locator("a[href$='/keys/new']").first.click()
     page.get_by_label("Alias").fill("alias/payments")
     page.get_by_role("button", name="Create key").click()
-    expect(page.get_by_text("keycluster key create")).to_be_visible()
+    expect(page.get_by_text("key create")).to_be_visible()
     key = account.client.describe_key(key_id="alias/payments").key_metadata.key_id
 
     page.locator(".tabs a[href$='/grants']").click()
@@ -56,7 +56,7 @@ def test_from_a_new_key_to_its_audit_record(site, tab):
     page.get_by_role("button", name="Search").click()
     page.wait_for_url("**operation=Decrypt*")
     page.get_by_role("link", name="Why?").click()
-    expect(page.get_by_role("main")).to_contain_text("keycluster iam simulate")
+    expect(page.get_by_role("main")).to_contain_text("An Allow statement in an identity policy")
     expect(page.get_by_role("main")).to_contain_text("user/alice")
     tab.check("journey-denial")
 
