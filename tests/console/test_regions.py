@@ -24,17 +24,17 @@ def browser(pair):
     return pair.site.log_in(pair.site.operator.root)
 
 
-def test_a_page_acts_on_its_own_region_after_another_tab_has_switched(pair, browser):
+@pytest.mark.parametrize(("own", "other"), [(US, EU), (EU, US)])
+def test_a_page_acts_on_its_own_region_after_another_tab_has_switched(pair, browser, own, other):
     key = pair.replicated_key()
-    first_tab = browser.get(f"/keys/{key}")
-    assert f"arn:aws:kms:{EU}" in browser.get("/keys").follow(EU).follow(key).dom.all(css_class="subtitle")[0].text
+    first_tab = browser.get(f"/r/{own}/keys/{key}")
+    second_tab = browser.get(f"/r/{own}/keys").follow(other).follow(key)
+    assert f"arn:aws:kms:{other}" in second_tab.dom.all(css_class="subtitle")[0].text
     confirmation = checked(first_tab.follow("Disable"))
-    assert confirmation.commands[0] == f"keycluster --region {US} key disable {key}"
-    confirmation.submit("Disable key")
-    assert [each.describe_key(key_id=key).key_metadata.key_state for each in (pair.us, pair.eu)] == [
-        "Disabled",
-        "Enabled",
-    ]
+    assert confirmation.commands[0] == f"keycluster --region {own} key disable {key}"
+    confirmation.confirm()
+    clients = {US: pair.us, EU: pair.eu}
+    assert [clients[each].describe_key(key_id=key).key_metadata.enabled for each in (own, other)] == [False, True]
 
 
 def test_a_replica_gets_the_primarys_policy_tags_and_description(pair, browser):
