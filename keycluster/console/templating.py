@@ -62,7 +62,7 @@ def templates() -> jinja2.Environment:
         cli=formatting.cli,
         path_in=regions.path_in,
         command_in=command_lines.command_in,
-        new_form_id=secrets.token_urlsafe,
+        new_form_id=lambda: secrets.token_hex(16),
         static=lambda name: static_files()[name].url,
         column_chart=charts.column_chart,
     )
