@@ -1,6 +1,6 @@
 """Lists one account's files in one region, newest first."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime
 
 from keycluster.node.audit_tools.reading.files import DATED, TrailFile, newest_in
@@ -27,10 +27,16 @@ class AccountFiles:
 
     def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
         """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
+        return map(self.files_of, self.names_by_day(first, last))
+
+    def files_of(self, names: Iterable[str]) -> list[TrailFile]:
+        return [TrailFile(self.source, name, newest) for name in names if (newest := newest_in(name))]
+
+    def names_by_day(self, first: date, last: date) -> Iterator[list[str]]:
+        """Like `by_day`, without the cost of parsing the names."""
         for folder in self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}"):
             start = f"{folder}{self._start}{folder.removeprefix(self._folder).replace('/', '')}T"
-            names = [name for name in self.source.names([Span(folder)]) if name.startswith(start)]
-            yield [TrailFile(self.source, name, newest) for name in reversed(names) if (newest := newest_in(name))]
+            yield [name for name in self.source.names([Span(folder)]) if name.startswith(start)][::-1]
 
     def start(self) -> datetime | None:
         """Returns the start of the first day with files, if there is one. Raises OSError."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.summaries import Summaries
-from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.links import LINKING, Links
 from keycluster.node.audit_tools.reading.query import QueryFilter
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
@@ -46,19 +46,26 @@ class LinkIndex:
         """
         while not min(asked_at, now) <= self._complete_at <= now:  # The region's time may have been corrected.
             begun, last = self._pass = self._pass or (now, date.max)
-            for listed in filter(None, files.by_day(max(self.links.since, _FIRST_DAY), last)):
-                day = listed[0].newest.date()
+            for names in files.names_by_day(max(self.links.since, _FIRST_DAY), last):
+                if (newest := next(filter(None, map(newest_in, names)), None)) is None:
+                    continue
+                day = newest.date()
                 self._pass = begun, day
-                yield from self._read_new(listed, self._read.setdefault(day, array("q")), summaries)
+                yield from self._read_new(files, names, self._read.setdefault(day, array("q")), summaries)
                 self._pass = begun, day - timedelta(days=1)
                 yield None
             self._complete_at, self._pass = begun, None
 
-    def _read_new(self, listed: list[TrailFile], read: "array[int]", summaries: Summaries) -> Iterator[int]:
-        known, wanted = set(read), QueryFilter.of(LINKING)
-        new = [file for file in listed if hash(file.name) not in known]
-        new = [file for file in new if (summary := summaries.get(file)) is None or summary.may_match(wanted)]
-        listed[0].source.expect(file.name for file in new)
+    def _read_new(
+        self, files: AccountFiles, names: list[str], read: "array[int]", summaries: Summaries
+    ) -> Iterator[int]:
+        known, wanted, new = set(read), QueryFilter.of(LINKING), []
+        for file in files.files_of(name for name in names if hash(name) not in known):
+            if (summary := summaries.get(file)) is None or summary.may_match(wanted):
+                new.append(file)
+            else:
+                read.append(hash(file.name))
+        files.source.expect(file.name for file in new)
         for file in new:
             size = self._add(file)
             read.append(hash(file.name))

@@ -70,6 +70,9 @@ def test_first_pages_arrive_within_a_second_and_encrypt_keeps_its_latency(tmp_pa
         counted_s = time.perf_counter() - begun
         seconds_until(lambda: "continues" not in load(browser, "Audit, no match")[1])
         summarised_s = time.perf_counter() - begun
+        seconds_until(
+            lambda: not load(browser, "Audit, one user in twenty")[1].startswith("0 rows")
+        )  # Finds its links.
         warm = {name: load(browser, name) for name in PAGES}
     print(f"\n{RECORDS:,} records in {layout}")
     for name in PAGES:

@@ -98,6 +98,13 @@ def test_a_later_search_sees_a_file_that_was_delivered_late(trail):
     assert f"in the trail of {OTHER}" in search(trail, links=links, principal=LEAKED)[2]
 
 
+def test_a_later_search_reads_no_file_for_its_links_again(trail, monkeypatch):
+    links, start_time = LinkIndexes(), moment("2026-01-01").timestamp()
+    first = search(trail, links=links, principal=LEAKED, start_time=start_time)
+    monkeypatch.setattr(DirectorySource, "read", lambda *_: pytest.fail("a file was read"))
+    assert search(trail, links=links, principal=LEAKED, start_time=start_time) == first
+
+
 def test_links_beyond_the_memory_limit_are_reported(trail):
     days, _, omissions = search(trail, links=LinkIndexes(4 * LINK_BYTES), principal=LEAKED)
     assert (days, "before 2025-12-03 aren't followed" in omissions) == ([1], True)
