@@ -27,6 +27,7 @@ from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.tenant import (
+    CLIENTS_NAME,
     KnownCluster,
     Tenant,
     TenantMissing,
@@ -220,11 +221,14 @@ class OfficerSession:
         self.tenant = tenant
 
     def write_copy(self, folder: Path, tenant: Tenant, known: KnownCluster) -> None:
-        """Creates a tenant directory with this one's passphrase and journal. Raises `TenantMissing` or `OSError`."""
+        """Creates a tenant directory with this one's passphrase and files. Raises `TenantMissing` or `OSError`."""
         disk = self._environment.disk
         write_tenant(folder, tenant, self._passphrase.encode(), disk=disk, entropy=self._environment.entropy)
-        write_known(folder, KnownCluster(tenant.cluster_id, known.members), disk=disk)
+        write_known(folder, known, disk=disk)
         disk.replace(folder / JOURNAL_NAME, disk.read(self._folder / JOURNAL_NAME) or b"")
+        for path in sorted((self._folder / CLIENTS_NAME).glob("*.pem")):
+            disk.make_folder(folder / CLIENTS_NAME)
+            disk.replace(folder / CLIENTS_NAME / path.name, disk.read(path) or b"")
 
     def finish_rotation(self) -> None:
         self._passphrase = self._next_passphrase

@@ -108,7 +108,7 @@ def _write_survivors_tenant(options: argparse.Namespace, output: Output) -> int:
         "the retired CA, masking keys and recovery key are in force there, and members that you removed may be back",
         f"If {', '.join(lost) or 'the others'} can't be started again, run with --tenant {directory}:",
         "  1. keycluster hsm remove NODE --force, for each lost member, and erase its disk and token",
-        "  2. keycluster hsm rotate, immediately",
+        "  2. keycluster hsm rotate, immediately. Then use that directory for everything, also for restores",
         f"  3. repeat the revocations that the survivors have missed: {JOURNAL_NAME} lists yours",
     ]
     output.result({"Tenant": str(directory), "Survivors": survivors, "Lost": lost}, lines=list(map(printable, lines)))

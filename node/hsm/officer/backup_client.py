@@ -24,7 +24,6 @@ from keycluster.node.hsm.officer.journal import Event
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.officer.rotation import read_set_aside
-from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm_link import HsmLink
 
 WRAP_S_MAX: Final = 120.0
@@ -73,10 +72,7 @@ async def fetch_backup(
             node = (await read_status(link)).node
             raise OfficerFailed(f"{node} lacks records of other members ({summary(lacking)}): no backup was written")
         begun = await link.ask(BeginBackup(), BackupBegun, deadline=trio.current_time() + WRAP_S_MAX)
-        azs = {member.node: member.az for member in officer.members}
-        on_snapshot(
-            Event.CUT_OFF_BACKUP if is_cut_off(azs, unheard=responses.missing) else Event.BACKUP, begun.backup_id
-        )
+        on_snapshot(Event.PARTIAL_BACKUP if responses.missing else Event.BACKUP, begun.backup_id)
         parts, request = [], ReadBackup(begun.backup_id)
         while part := (await link.ask(request, BackupPart, deadline=trio.current_time() + PART_S_MAX)).content:
             parts.append(part)

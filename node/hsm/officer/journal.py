@@ -19,6 +19,7 @@ from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire import hsm, hsm_applications, hsm_custody, hsm_officer, hsm_rotation
 from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
+from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.node.hsm.facts import content_of
 
 JOURNAL_NAME: Final = "journal.jsonl"
@@ -26,8 +27,8 @@ JOURNAL_NAME: Final = "journal.jsonl"
 
 class Event(StrEnum):
     BACKUP = "backup"
-    CUT_OFF_BACKUP = "cut-off-backup"
-    """A backup from members that may have missed an acknowledged revocation (`is_cut_off`)."""
+    PARTIAL_BACKUP = "partial-backup"
+    """A backup for which a member didn't respond. That member may have the only remaining copy of a revocation."""
     USER_RESET = "user-reset"
     USER_DELETED = "user-deleted"
     CRYPTO_USER_RESET = "crypto-user-reset"
@@ -63,8 +64,7 @@ _GRANTS: Final = (hsm_applications.EnableApplications, hsm_officer.RecordCertifi
 _KNOWN_OTHERWISE: Final = (
     hsm_officer.ChangeMember,  # A restore removes every member.
     hsm_officer.RelayAccessRecords,  # The command that caused the records has its own entry.
-    hsm_rotation.BeginRotation,  # The tenant directory has the rotations themselves.
-    hsm_rotation.ContinueRotation,
+    hsm_rotation.ContinueRotation,  # The tenant directory has the rotations themselves.
     hsm_rotation.SettleSetAsideKeys,  # No backup has keys that are set aside.
 )
 
@@ -79,13 +79,11 @@ EFFECTS: Final[dict[type[HsmRequest], Effect | None]] = {
         lambda request: f"{request.user}/{request.option} {'on' if request.is_allowed else 'off'}",
     ),
     hsm_custody.SetQuorum: (Event.QUORUM_SET, lambda request: msgspec.json.encode(request.quorum).decode()),
-    hsm_custody.SetRecoveryKey: (
-        Event.RECOVERY_KEY_SET,
-        lambda request: recovery_key_id(content_of(request.fact, hsm_custody.RecoveryKeyFact).file_public_key),
-    ),
+    hsm_custody.SetRecoveryKey: (Event.RECOVERY_KEY_SET, lambda request: _key_id(request.fact)),
     hsm_officer.DeleteUser: (Event.USER_DELETED, lambda request: request.user),
     hsm_officer.RevokeCertificate: (Event.CERTIFICATE_REVOKED, lambda request: request.serial),
     hsm_officer.SetPassword: (Event.USER_RESET, lambda request: request.user),
+    hsm_rotation.BeginRotation: (Event.RECOVERY_KEY_SET, lambda request: _key_id(request.recovery_key)),
 }
 require(
     EFFECTS.keys() == {kind for kind in hsm_officer.ALL_ANSWERS if HsmRole.OFFICER in kind.roles},
@@ -99,6 +97,10 @@ def entry_for(request: HsmRequest, now_s: int) -> JournalEntry | None:
         return None
     effect = EFFECTS.get(type(request))
     return None if effect is None else JournalEntry(now_s, effect[0], effect[1](request))
+
+
+def _key_id(record: Fact) -> str:
+    return recovery_key_id(content_of(record, hsm_custody.RecoveryKeyFact).file_public_key)
 
 
 def quorums_in(entries: Sequence[JournalEntry]) -> list[hsm_custody.Quorum]:
@@ -128,12 +130,12 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
     """Returns the entries that a backup may lack. Times are compared only if the backup itself has no entry.
 
-    A cut-off backup may lack everything since the last backup that wasn't cut off.
+    A partial backup may lack everything since the last one for which all members responded.
     """
     start = 0
     for place, entry in enumerate(entries):
         if entry.event is Event.BACKUP:
             start = place + 1
-        if entry.event in (Event.BACKUP, Event.CUT_OFF_BACKUP) and entry.subject == backup_id.hex():
+        if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():
             return list(entries[start:])
     return [entry for entry in entries if entry.time >= created_s]

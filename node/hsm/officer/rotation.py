@@ -238,10 +238,15 @@ async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
     if current := [node for node, state in states.items() if state.ca == tenant.ca]:
-        raise OfficerFailed(f"{', '.join(current)} has the current CA, and passes it on to the members that it reaches")
+        raise OfficerFailed(
+            f"{', '.join(current)} has the current CA: run `keycluster hsm rotate --resume`. If the other members "
+            "still can't learn of the rotation, stop it first"
+        )
     obeyed = [ca for ca in tenant.chain.cas if any(state.ca == ca for state in states.values())]
     if not obeyed:
-        raise OfficerFailed("no member with a retired CA responds")
+        raise OfficerFailed(
+            "no member with a retired CA responds. If you have rotated the survivors, use their directory"
+        )
     if (earlier := tenant.earlier(obeyed[-1])) is None:
         raise OfficerFailed("this tenant directory was restored from a backup, and lacks the key of that retired CA")
     return earlier, [node for node, state in states.items() if state.ca in obeyed]

@@ -181,21 +181,23 @@ class ReplicatedState:
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether a member that obeys this CA may send records."""
+        """Whether a member that obeys this CA may send records, and keep its own when it adopts the current CA."""
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
         since = self.chain.ids.index(ca_id)
         return self.is_in_transition(since=since) and self.chain.has_taken_part(node, since=since)
 
-    def has_missed_rotation(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether a member that obeys this retired CA must set its later updates aside.
+    def may_pass_rotation_on(self, node: NodeId, ca_id: bytes) -> bool:
+        """Whether this member can tell if a member that obeys this CA may keep its later updates.
 
-        One that took part may have acknowledged them, so it keeps them unless the rotation is known to be complete.
+        One that took part may have acknowledged them while the rotation was incomplete. Or the officer has completed it
+        without that member, and the retired CA has caused them. It must wait for a peer that knows.
         """
         if ca_id not in self.chain.ids:
             return True
         since = self.chain.ids.index(ca_id)
-        return self._token.masking_generation > since or not self.chain.has_taken_part(node, since=since)
+        is_known = self._token.masking_generation > since or self.is_in_transition(since=since)
+        return is_known or not self.chain.has_taken_part(node, since=since)
 
     @property
     def may_create_keys(self) -> bool:

@@ -169,7 +169,7 @@ async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation
             assert await decrypts(hsm, EARLIER, ciphertext, place)
 
 
-async def test_a_member_that_took_part_keeps_its_updates_if_it_learns_from_one_that_did_not(tmp_path):
+async def test_a_member_that_took_part_does_not_learn_of_the_rotation_from_one_that_did_not(tmp_path):
     async with application_cluster(tmp_path, azs="abc") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web", places=[1])
         key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
@@ -180,8 +180,10 @@ async def test_a_member_that_took_part_keeps_its_updates_if_it_learns_from_one_t
         await hsm.until(lambda: hsm.running[2].others.has_caught_up and "hsm-c" in hsm.running[1].others.reached)
         await web.delete(key.name)
         hsm.cuts.remove({"hsm-a", "hsm-c"})
-        await hsm.until(lambda: all(node.sharing.chain.generation == 1 for node in hsm.running.values()))
-        assert hsm.running[1].sharing.store.get(FactKind.OBJECT_DELETED, key.name)
+        await hsm.until(lambda: hsm.running[2].sharing.chain.generation == 1)
+        await hsm.until(lambda: "hsm-c" not in hsm.running[1].others.reached)
+        await trio.sleep(1)  # Several polls, in which it must not adopt the rotation.
+        assert hsm.running[1].sharing.chain.generation == 0
         hsm.cuts.clear()
         await hsm.until(lambda: not any(key.name in node.sharing.objects.by_name for node in hsm.running.values()))
 

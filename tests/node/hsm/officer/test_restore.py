@@ -193,13 +193,13 @@ async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("azs", "down", "is_repeated"), [("abc", (1, 2), True), ("ac", (1,), True), ("abc", (2,), False)]
+    ("azs", "down", "is_repeated"), [("abc", (1, 2), True), ("abc", (2,), True), ("abc", (), False)]
 )
 async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated(tmp_path, azs, down, is_repeated):
     async with hsm_cluster(tmp_path, azs=azs) as cluster:
         await set_recovery_key(cluster.officer, cluster)
         before, missed = entry_for(RevokeCertificate("aa"), 1), entry_for(RevokeCertificate("bb"), 3)
-        journal = [before, JournalEntry(2, Event.BACKUP, "01"), missed]
+        journal = [before, JournalEntry(2, Event.BACKUP, "01"), missed, JournalEntry(3, Event.PARTIAL_BACKUP, "02")]
         for place in down:
             await cluster.stop(place)
         fetched = await fetch_backup(
@@ -228,4 +228,4 @@ async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(
     assert not RestorePlan(backup, journal=[other, own]).retires_recovery_key
     assert not RestorePlan(backup, later=[other, own], journal=[other, own]).retires_recovery_key
     assert RestorePlan(backup, later=[other], journal=[other]).retires_recovery_key
-    assert not RestorePlan(backup, journal=[other]).retires_recovery_key  # A rotation's key has no entry.
+    assert not RestorePlan(backup, journal=[other]).retires_recovery_key  # Another directory has set its key.
