@@ -107,6 +107,19 @@ async def delete_managed_policy(client: KeyClient, arn: str, *, version: str | N
     )
 
 
+async def replace_managed_policy(client: KeyClient, arn: str) -> Impact:
+    """Describes putting another version of a policy into effect."""
+    found = await if_allowed(client.iam.get_policy(policy_arn=arn))
+    version, count = (found.policy.default_version_id, found.policy.attachment_count) if found else (None, 0)
+    return Impact(
+        target=f"policy {arn}",
+        effect="The new version applies immediately, wherever the policy is attached or is a boundary.",
+        undo="Put the previous version into effect.",
+        undo_command=command("iam managed-policy set-default", arn, version) if version else "",
+        risks=(f"The policy is attached to {count:,} of the account's users, groups and roles.",) if count else (),
+    )
+
+
 async def end_access_key(client: KeyClient, access_key_id: str, *, user: str | None, is_deleted: bool) -> Impact:
     return Impact(
         target=f"access key {access_key_id}" + (f" of user {user}" if user else ""),

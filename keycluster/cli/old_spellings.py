@@ -70,11 +70,12 @@ REGION_DRY_RUNS: Final = (
     "iam role trust", "iam policy put", "iam policy delete", "iam managed-policy detach",
     "iam managed-policy delete", "iam access-key deactivate", "iam access-key delete", "iam session revoke",
     "iam oidc-provider delete", "iam oidc-provider remove-audience", "iam issuer deregister", "service remove",
-    "access-key deactivate", "account organisation remove",
+    "access-key deactivate", "account organisation remove", "iam managed-policy update",
+    "iam managed-policy set-default", "node remove",
 )  # fmt: skip
 HSM_DRY_RUNS: Final = (
     "hsm zeroise", "hsm cluster-key delete", "hsm service-user delete", "hsm user delete", "hsm user delete-key",
-    "hsm key delete", "hsm user revoke", "hsm kmip-cert revoke",
+    "hsm key delete", "hsm user revoke", "hsm kmip-cert revoke", "hsm remove", "hsm key unshare",
 )  # fmt: skip
 """The released commands to which destructive/ adds --dry-run."""
 

@@ -31,8 +31,6 @@ VERBS = (
     "disconnect",
     "zeroise",
 )
-WITH_OWN_CHECKS = {"node remove", "hsm remove"}
-"""These refuse by themselves to remove a member that is needed."""
 
 UNDOABLE = [
     ("key disable alias/app", "key describe alias/app --brief"),
@@ -48,6 +46,7 @@ UNDOABLE = [
     ("iam policy put fresh --role app --allow kms:Sign --on *", "iam policy list --role app"),
     ("iam role trust app --trusts root", "iam role describe app"),
     ("iam managed-policy detach shared --user alice", "iam user describe alice"),
+    ("iam managed-policy update shared --allow kms:Sign --on *", "iam managed-policy show shared"),
     ("iam access-key deactivate {access_key} --user alice", "iam access-key list --user alice"),
     ("iam oidc-provider remove-audience {issuer} second", "iam oidc-provider describe {issuer}"),
     ("iam oidc-provider delete {issuer}", "iam oidc-provider list"),
@@ -67,6 +66,8 @@ OTHERS = [
     "iam access-key delete {access_key} --user alice",
     "iam session revoke --role app",
     "iam issuer deregister {issuer}",
+    "iam managed-policy set-default shared v1",
+    "node remove n1",
     "access-key deactivate {access_key}",
 ]
 
@@ -126,7 +127,7 @@ def words(scene, tmp_path, monkeypatch):
 @pytest.mark.smoke
 def test_every_destructive_command_has_a_dry_run():
     for name, parser in all_commands(build_parser()):
-        if any(verb in name.split()[-1] for verb in VERBS) and name not in {*WITH_OWN_CHECKS, "key cancel-deletion"}:
+        if any(verb in name.split()[-1] for verb in VERBS) and name != "key cancel-deletion":
             assert "--dry-run" in parser._option_string_actions, name
     assert (set(in_region.LOOKUPS), set(in_hsms.COMMANDS)) == (set(REGION_DRY_RUNS), set(HSM_DRY_RUNS))
     lines = [*OTHERS, *(line for line, _ in UNDOABLE)]

@@ -49,6 +49,20 @@ COMMANDS: Final = {
     "hsm key delete": _Command(
         "key", "key", "The key and its certificates are destroyed.", _LOST, application_keys.key_details
     ),
+    "hsm key unshare": _Command(
+        "key",
+        "key",
+        "The user can't use the key any more.",
+        "Its owner can share it again. Another object may have taken its label by then.",
+        application_keys.key_details,
+    ),
+    "hsm remove": _Command(
+        "member",
+        "node",
+        "The member leaves the cluster, and destroys its keys.",
+        f"{PERMANENT} A new member can join under another name.",
+        officer.member_details,
+    ),
     "hsm user revoke": _Command(
         "credentials", "serial", "The credentials stop working.", _REISSUE, kmip.certificate_details
     ),

@@ -20,7 +20,7 @@ from keycluster.cli.common.policy_documents import read_document
 from keycluster.client import errors, last_use
 from keycluster.client.access_reports import policy_preview, policy_risks
 from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact, identities, keys
+from keycluster.client.impacts import PERMANENT, Impact, identities, keys
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
@@ -101,6 +101,22 @@ async def _detach_policy(client: KeyClient, options: _Options) -> Impact:
 async def _delete_managed_policy(client: KeyClient, options: _Options) -> Impact:
     describe = partial(identities.delete_managed_policy, client, version=options.version)
     return await with_policy(client, options.name, describe)
+
+
+async def _replace_managed_policy(client: KeyClient, options: _Options) -> Impact:
+    return await with_policy(client, options.name, partial(identities.replace_managed_policy, client))
+
+
+async def _remove_node(client: KeyClient, options: _Options) -> Impact:
+    members = (await client.node_status()).members
+    if (member := next((each for each in members if each.node_id == options.node), None)) is None:
+        raise CommandFailed(f"the region has no node {options.node}")
+    others = [f"{each.node_id} ({each.role}, {each.az})" for each in members if each.role and each is not member]
+    return Impact(
+        target=f"node {member.node_id} in {member.az} ({member.state})",
+        effect=f"The node stops serving, and can never return. These remain: {', '.join(others) or 'none'}.",
+        undo=f"{PERMANENT} A new node can join under another name, with `keycluster node create-token`.",
+    )
 
 
 async def _end_access_key(client: KeyClient, options: _Options, *, is_deleted: bool) -> Impact:
@@ -200,6 +216,9 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     ),
     "iam managed-policy detach": _detach_policy,
     "iam managed-policy delete": _delete_managed_policy,
+    "iam managed-policy update": _replace_managed_policy,
+    "iam managed-policy set-default": _replace_managed_policy,
+    "node remove": _remove_node,
     "iam access-key deactivate": partial(_end_access_key, is_deleted=False),
     "iam access-key delete": partial(_end_access_key, is_deleted=True),
     "iam session revoke": lambda client, options: identities.revoke_sessions(

@@ -211,6 +211,21 @@ def cluster_details(options: argparse.Namespace) -> str:
     return with_officer(options, act)
 
 
+def member_details(options: argparse.Namespace) -> str:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> str:
+        silent = await officer.learn_members()
+        states = {
+            each.node: f"AZ {each.az}, {'no response' if each.node in silent else 'responds'}"
+            for each in officer.members
+        }
+        if options.node not in (*states, *officer.member_records, *officer.unconfirmed):
+            raise CommandFailed(f"{options.node} is not a member")
+        own = states.pop(options.node, "removed already")
+        return f"{own}; others: " + ("; ".join(f"{node} in {state}" for node, state in states.items()) or "none")
+
+    return with_officer(options, act)
+
+
 def key_details(options: argparse.Namespace) -> str:
     responses = with_officer(options, lambda officer, _known, _environment: officer.ask_living(officer.keys))
     found = [key for keys in responses.received.values() for key in keys if key.key.hex() == options.key.lower()]

@@ -122,6 +122,9 @@ async def test_a_key_is_generated_certified_shared_and_deleted(tmp_path: Path, c
 
         assert "certificates: 1" in (await shell.user("web", "key delete tls --dry-run"))["Target"]
         assert "certificates: 2" in (await shell.officer("user delete web --with-keys --dry-run"))["Target"]
+        assert key["Name"] in (await shell.user("web", "key unshare tls ci --dry-run"))["Target"]
+        assert "others: hsm-b in AZ b, responds" in (await shell.officer("remove hsm-a --dry-run"))["Target"]
+        assert "not a member" in await shell.officer("remove hsm-z --dry-run", 1)
         assert "'tls'" in (await shell.officer(f"user delete-key {key['Name']} --dry-run"))["Target"]
         assert "web" in (await shell.officer(f"user revoke {serial} --dry-run"))["Target"]
         assert "still owns" in await shell.officer("user delete web", 1)
