@@ -241,7 +241,8 @@ class MembershipCommands:
         rotations, caller = chain.after(request.ca_id) if is_member else (), self._living_member(public_key)
         if is_member and caller is None:
             return Facts(members, (), request.after, chain.id, rotations)  # So that it learns of its removal.
-        if rotations and caller is not None and not self._sharing.may_pass_rotation_on(caller, request.ca_id):
+        is_trusted = caller is not None and self._sharing.may_keep_updates(caller, request.ca_id)
+        if is_trusted is None:
             raise HsmRefusal(HsmCode.NOT_READY, "this member can't tell whether the rotation is complete")
         if is_member and request.link_version < self._sharing.store.link_version:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
@@ -253,7 +254,6 @@ class MembershipCommands:
             return not is_left_out and (in_other_az or not store.is_withheld(fact))
 
         facts, last = self._page(request.after, is_wanted)
-        is_trusted = caller is not None and self._sharing.trusts(caller, request.ca_id)
         shown = facts if is_member else tuple(map(without_key, facts))
         return Facts(members, shown, last, chain.id, rotations, is_trusted)
 

@@ -218,6 +218,9 @@ class OfficerSession:
         update_tenant(
             self._folder, tenant, self._passphrase.encode(), disk=environment.disk, entropy=environment.entropy
         )
+        if tenant.ca != self.tenant.ca:
+            entry = JournalEntry(environment.clock.wall() // SECOND, Event.ROTATED, tenant.chain.id.hex())
+            note_in_journal(self._folder, entry, environment)
         self.tenant = tenant
 
     def write_copy(self, folder: Path, tenant: Tenant, known: KnownCluster) -> None:
@@ -234,9 +237,21 @@ class OfficerSession:
         self._passphrase = self._next_passphrase
         self.save(replace(self.tenant, is_rotating=False))
 
-    def note_backup(self, event: Event, backup_id: bytes) -> None:
-        entry = JournalEntry(self._environment.clock.wall() // SECOND, event, backup_id.hex())
-        note_in_journal(self._folder, entry, self._environment)
+    def backup_recorder(self) -> Callable[[Event, bytes], None]:
+        """Returns the function that notes a backup in the journal. Call it before the backup reads any records."""
+        before = self._journal_length()
+
+        def note(event: Event, backup_id: bytes) -> None:
+            now_s, concurrent = self._environment.clock.wall() // SECOND, max(self._journal_length() - before, 0)
+            note_in_journal(self._folder, JournalEntry(now_s, event, backup_id.hex(), concurrent), self._environment)
+
+        return note
+
+    def _journal_length(self) -> int:
+        try:
+            return len((self._environment.disk.read(self._folder / JOURNAL_NAME) or b"").splitlines())
+        except OSError:  # Appending will fail too, with a warning.
+            return 0
 
     def _note(self, request: HsmRequest) -> None:
         if (entry := entry_for(request, self._environment.clock.wall() // SECOND)) is not None:

@@ -124,7 +124,7 @@ def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tupl
     """Fetches a backup, notes it in the journal, and writes it to `file`. Raises CommandFailed."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> FetchedBackup:
-        return await fetch_backup(officer, on_snapshot=session.note_backup)
+        return await fetch_backup(officer, on_snapshot=session.backup_recorder())
 
     fetched = session.run(act)
     backup = _parse(fetched.content, path)

@@ -33,6 +33,7 @@ from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.officer.relay import read_access_records, relay
 from keycluster.node.hsm.state.durability import is_durable
+from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION
 from keycluster.node.hsm.tenant import Tenant, new_client
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of
@@ -332,6 +333,11 @@ class Officer:
         survivors = [member for member in self.members if member.node != node and member.node not in silent]
         if not survivors:
             raise _no_member_responds({other: reason for other, reason in silent.items() if other != node})
+        if not force and MISSED_ROTATION in silent.get(node, ""):
+            raise OfficerFailed(
+                f"{node} is running, but hasn't learnt of the last rotation: nothing was removed. Run `keycluster hsm "
+                "rotate --resume`, or give --force to lose whatever only it has"
+            )
         if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
             await self._until_copied(removed, survivors, patience_s, progress)
         return await self._send_removal(removed, self._removal(removed), silent)

@@ -39,15 +39,19 @@ class Event(StrEnum):
     USER_OPTION_SET = "user-option-set"
     """Its subject is `USER/OPTION on` or `USER/OPTION off`."""
     RECOVERY_KEY_SET = "recovery-key-set"
+    ROTATED = "rotated"
+    """Its subject is the id of the new CA. A rotation also replaces the recovery key."""
     QUORUM_SET = "quorum-set"
     """Its subject is the `Quorum` in JSON."""
 
 
-class JournalEntry(Struct, frozen=True):
+class JournalEntry(Struct, frozen=True, omit_defaults=True):
     time: int
     """Seconds since 1970."""
     event: Event
     subject: str
+    concurrent: int = 0
+    """For a backup, the number of preceding entries that were added while it ran. It may lack those."""
 
 
 Effect = tuple[Event, Callable[[Any], str]]
@@ -64,7 +68,8 @@ _GRANTS: Final = (hsm_applications.EnableApplications, hsm_officer.RecordCertifi
 _KNOWN_OTHERWISE: Final = (
     hsm_officer.ChangeMember,  # A restore removes every member.
     hsm_officer.RelayAccessRecords,  # The command that caused the records has its own entry.
-    hsm_rotation.ContinueRotation,  # The tenant directory has the rotations themselves.
+    hsm_rotation.BeginRotation,  # It gets its entry only once a member has accepted it.
+    hsm_rotation.ContinueRotation,
     hsm_rotation.SettleSetAsideKeys,  # No backup has keys that are set aside.
 )
 
@@ -83,7 +88,6 @@ EFFECTS: Final[dict[type[HsmRequest], Effect | None]] = {
     hsm_officer.DeleteUser: (Event.USER_DELETED, lambda request: request.user),
     hsm_officer.RevokeCertificate: (Event.CERTIFICATE_REVOKED, lambda request: request.serial),
     hsm_officer.SetPassword: (Event.USER_RESET, lambda request: request.user),
-    hsm_rotation.BeginRotation: (Event.RECOVERY_KEY_SET, lambda request: _key_id(request.recovery_key)),
 }
 require(
     EFFECTS.keys() == {kind for kind in hsm_officer.ALL_ANSWERS if HsmRole.OFFICER in kind.roles},
@@ -135,7 +139,7 @@ def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_
     start = 0
     for place, entry in enumerate(entries):
         if entry.event is Event.BACKUP:
-            start = place + 1
+            start = max(place - entry.concurrent, 0) if entry.concurrent else place + 1
         if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():
             return list(entries[start:])
     return [entry for entry in entries if entry.time >= created_s]

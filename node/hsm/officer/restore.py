@@ -75,10 +75,13 @@ class RestorePlan:
     def retires_recovery_key(self) -> bool:
         """Whether the officer has replaced the backup's recovery key."""
         own = self.backup.file.recovery_key_id
-        later, every = (
-            [entry.subject for entry in entries if entry.event is Event.RECOVERY_KEY_SET]
-            for entries in (self.later, self.journal)
-        )
+        rotated = (Event.ROTATED, self.current_tenant.chain.id.hex())
+
+        def keys_in(entries: Sequence[JournalEntry]) -> list[str]:
+            start = max((n for n, entry in enumerate(entries) if (entry.event, entry.subject) == rotated), default=0)
+            return [entry.subject for entry in entries[start:] if entry.event is Event.RECOVERY_KEY_SET]
+
+        later, every = keys_in(self.later), keys_in(self.journal)
         is_replaced = (own not in later and bool(later)) or own in every[:-1] or own in later[:-1]
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 

@@ -100,6 +100,7 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
         raise OfficerFailed(f"{unknown[0]} is not a member")
     if outdated := [node for node, status in statuses.items() if status.link_version < FactKind.ROTATION.link_version]:
         raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.4.0 or later, or be removed")
+    remove = {*remove, *officer.unconfirmed}  # The members that respond may all have missed a removal.
     kept = [member for member in officer.members if member.node not in remove]
     healthy = {node for node, status in statuses.items() if status.trouble in ("", SET_ASIDE_TEXT)}
     serving = [member for member in kept if member.node in healthy]
@@ -238,10 +239,7 @@ async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
     if current := [node for node, state in states.items() if state.ca == tenant.ca]:
-        raise OfficerFailed(
-            f"{', '.join(current)} has the current CA: run `keycluster hsm rotate --resume`. If the other members "
-            "still can't learn of the rotation, stop it first"
-        )
+        raise OfficerFailed(f"{', '.join(current)} has the current CA: run `keycluster hsm rotate --resume`")
     obeyed = [ca for ca in tenant.chain.cas if any(state.ca == ca for state in states.values())]
     if not obeyed:
         raise OfficerFailed(
@@ -316,10 +314,12 @@ async def _continue_at(officer: Officer, member: HsmMember, state: RotationState
     """Returns the reason for a failure, or ""."""
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)
+    took_part = {*officer.tenant.chain.rotations[-1].present} if officer.tenant.is_rotating else set()
+    awaited = took_part & {each.node for each in officer.members} - officer.unconfirmed.keys()
     deadline = trio.current_time() + 3 * TRANSFER_S_MAX * len(officer.members)
     try:
         async with officer.link(member) as link:
-            await link.ask(ContinueRotation(certificate), Done, deadline=deadline)
+            await link.ask(ContinueRotation(certificate, tuple(sorted(awaited))), Done, deadline=deadline)
     except (LinkLost, HsmRefusal) as error:
         return str(error)
     return ""

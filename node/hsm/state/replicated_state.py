@@ -47,6 +47,7 @@ from keycluster.node.hsm_link import HsmMember
 
 ENCRYPTIONS_MAX: Final = 2**32
 """Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""
+AWAITED_S: Final = 30.0
 UNTRUSTED_TEXT: Final = "one of the two members has yet to learn of a rotation"
 UNFINISHED_TEXT: Final = "a rotation is unfinished: run `keycluster hsm rotate --resume`"
 _KEYS: Final = (FactKind.KEY, FactKind.KEY_DELETED)
@@ -113,6 +114,7 @@ class ReplicatedState:
         """The names of the materials from a backup. No member has an encryption budget for them."""
         self._ended: set[bytes] = set()
         """Names of the key materials that belong to deleted keys but haven't been removed from the token yet."""
+        self._awaited: tuple[float, int, frozenset[NodeId]] = (0.0, 0, frozenset())
         self._index_keys()
 
     def _index_keys(self) -> None:
@@ -181,23 +183,29 @@ class ReplicatedState:
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether a member that obeys this CA may send records, and keep its own when it adopts the current CA."""
+        """Whether a member that obeys this CA may send records."""
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
         since = self.chain.ids.index(ca_id)
         return self.is_in_transition(since=since) and self.chain.has_taken_part(node, since=since)
 
-    def may_pass_rotation_on(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether this member can tell if a member that obeys this CA may keep its later updates.
+    def note_awaited(self, members: Iterable[NodeId]) -> None:
+        """Keeps the officer's statement about the last rotation briefly, because the officer may soon complete it."""
+        self._awaited = trio.current_time() + AWAITED_S, self.chain.generation, frozenset(members)
+
+    def may_keep_updates(self, node: NodeId, ca_id: bytes) -> bool | None:
+        """Whether a member that obeys this CA keeps its later updates when it adopts the current one.
 
         One that took part may have acknowledged them while the rotation was incomplete. Or the officer has completed it
-        without that member, and the retired CA has caused them. It must wait for a peer that knows.
+        without that member, and the retired CA has caused them. Returns None if this member can't tell.
         """
-        if ca_id not in self.chain.ids:
-            return True
-        since = self.chain.ids.index(ca_id)
+        if ca_id == self.chain.id or ca_id not in self.chain.ids:
+            return ca_id == self.chain.id
+        since, (until, generation, awaited) = self.chain.ids.index(ca_id), self._awaited
         is_known = self._token.masking_generation > since or self.is_in_transition(since=since)
-        return is_known or not self.chain.has_taken_part(node, since=since)
+        if is_known or not self.chain.has_taken_part(node, since=since):
+            return self.trusts(node, ca_id)
+        return node in awaited if trio.current_time() < until and generation == self.chain.generation else None
 
     @property
     def may_create_keys(self) -> bool:

@@ -17,8 +17,8 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.identity.pki import public_key_of
 
 MISSED_ROTATION: Final = (
-    "this member hasn't learnt of the last rotation, because it can't reach a member that has. If none is left, the "
-    "officer must run `keycluster hsm rotate --for-survivors DIR`"
+    "this member hasn't learnt of the last rotation, because it can't reach a member that has. The officer must "
+    "run `keycluster hsm rotate --resume` or, if no such member is left, `keycluster hsm rotate --for-survivors DIR`"
 )
 RETIRED_OFFICER: Final = (
     "a rotation has retired this tenant directory's CA: use the directory that ran it. If it was interrupted, run "

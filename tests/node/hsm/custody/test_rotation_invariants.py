@@ -188,6 +188,26 @@ async def test_a_member_that_took_part_does_not_learn_of_the_rotation_from_one_t
         await hsm.until(lambda: not any(key.name in node.sharing.objects.by_name for node in hsm.running.values()))
 
 
+async def test_the_officer_lets_an_absent_member_pass_an_incomplete_rotation_on(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        await hsm.stop(2)
+        await hsm.until(lambda: "hsm-c" not in hsm.running[0].others.reached)
+        await begin_at_a_member_that_is_cut_off(hsm)
+        hsm.cuts.remove({"hsm-a", "hsm-c"})
+        await hsm.start(2)
+        await hsm.until(lambda: "hsm-c" in hsm.running[0].others.reached)
+        async with hsm.link(0) as link:
+            await link.ask(MakeKey(LATER), KeyMade)
+        await hsm.stop(0)
+        officer = hsm.officer
+        await officer.remove("hsm-a", force=True)
+        with pytest.raises(OfficerFailed, match="hsm-b is running"):
+            await officer.remove("hsm-b")
+        progress = await continue_rotation(officer, environment=hsm.environment)
+        assert (progress.is_complete, progress.set_aside) == (True, {})
+        await hsm.until(lambda: all(LATER in node.sharing.keys for node in hsm.running.values()))
+
+
 async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):
     async with hsm_cluster(tmp_path, azs="abcd") as hsm:
         await set_a_key_aside(hsm)

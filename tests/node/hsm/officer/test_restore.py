@@ -216,6 +216,8 @@ def test_the_journal_orders_by_position_and_otherwise_by_time():
     entries = [before, JournalEntry(2, Event.BACKUP, "01"), after]
     assert entries_after(entries, backup_id=b"\1", created_s=5) == [after]
     assert entries_after(entries, backup_id=b"\2", created_s=5) == [before]
+    entries[1] = JournalEntry(2, Event.BACKUP, "01", concurrent=1)
+    assert entries_after(entries, backup_id=b"\1", created_s=5) == entries
 
 
 async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(tmp_path):
@@ -228,4 +230,6 @@ async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(
     assert not RestorePlan(backup, journal=[other, own]).retires_recovery_key
     assert not RestorePlan(backup, later=[other, own], journal=[other, own]).retires_recovery_key
     assert RestorePlan(backup, later=[other], journal=[other]).retires_recovery_key
+    rotated = [other, JournalEntry(0, Event.ROTATED, backup.secrets.tenant.chain.id.hex())]
+    assert not RestorePlan(backup, later=rotated, journal=rotated).retires_recovery_key
     assert not RestorePlan(backup, journal=[other]).retires_recovery_key  # Another directory has set its key.
