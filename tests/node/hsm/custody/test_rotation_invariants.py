@@ -21,6 +21,7 @@ from keycluster.cluster.wire.hsm_officer import (
 from keycluster.cluster.wire.hsm_rotation import BeginRotation
 from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
+from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.rotation import continue_rotation
