@@ -5,6 +5,7 @@ A report is complete, or has the omissions in `left_out`.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -13,6 +14,7 @@ from keycluster.client.access_paths import OUTSIDE, AccessPath, RoleGraph, accou
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
+from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.shape import Shape
 
 NOT_COVERED: Final = (
@@ -21,7 +23,7 @@ NOT_COVERED: Final = (
 )
 """The ways to a key that no report can list."""
 _RANKS: Final = {DENIED: 0, CONDITIONAL: 1, ALLOWED: 2}
-_ESCALATING: Final = ("kms:PutKeyPolicy", "kms:CreateGrant")
+_ESCALATING: Final = ("kms:PutKeyPolicy", "kms:CreateGrant", "kms:ReplicateKey")
 _ACTIONS_NAMED_MAX: Final = 4
 
 Progress = Callable[[int], None]
@@ -74,19 +76,47 @@ async def key_access(
         extend(principals, page.principals)
         progress(len(principals))
     graph = await RoleGraph.load(client, principals, progress=lambda count: progress(len(principals) + count))
-    actions, selected = tuple(dict.fromkeys(action_names or page.actions)), (principal_filter or "").lower()
+    actions, is_selected = (
+        tuple(dict.fromkeys(action_names or page.actions)),
+        selector(principal_filter or "", own_account=account_of(page.key_arn)),
+    )
+    is_multi_region = ":key/mrk-" in page.key_arn
+    escalating = {action for action in _ESCALATING if is_multi_region or action != "kms:ReplicateKey"}
     direct = _only(principals, lambda action: action in actions)
-    empowered = [*_only(principals, _ESCALATING.__contains__), *_only(graph.identity_access, ASSUME_ROLE.__ne__)]
+    empowered = [*_only(principals, escalating.__contains__), *_only(graph.identity_access, ASSUME_ROLE.__ne__)]
     escalations = [*_direct_paths(empowered), *graph.paths_to(empowered)]
     return KeyAccessReport(
         key_arn=page.key_arn,
         actions=actions,
-        principals=tuple(row for row in direct if selected in row.principal.lower()),
-        paths=tuple(path for path in graph.paths_to(direct) if selected in path.principal.lower()),
-        escalations=tuple(path for path in escalations if selected in path.principal.lower()),
-        left_out=graph.left_out,
+        principals=tuple(row for row in direct if is_selected(row.principal)),
+        paths=tuple(path for path in graph.paths_to(direct) if is_selected(path.principal)),
+        escalations=tuple(path for path in escalations if is_selected(path.principal)),
+        left_out=graph.left_out + (await _related_keys(client, page.key_arn) if is_multi_region else ()),
         not_covered=NOT_COVERED,
     )
+
+
+def selector(text: str, *, own_account: str) -> Callable[[str], bool]:
+    """Returns a test for the entries whose ARN contains `text`, and for those that may stand for such a principal."""
+    text = text.lower()
+    role = text.partition("assumed-role/")[2].partition("/")[0]
+
+    def is_selected(entry: str) -> bool:
+        is_its_account = entry.endswith(":root") and account_of(entry) in text and account_of(entry) != own_account
+        is_its_role = ":role/" in entry and entry.lower().endswith(f"/{role}")
+        return text in entry.lower() or entry == "*" or is_its_account or is_its_role
+
+    return is_selected
+
+
+async def _related_keys(client: KeyClient, key_arn: str) -> tuple[str, ...]:
+    """Returns the omission for a multi-Region key, unless it certainly has no related key."""
+    where = "any other regions"
+    with suppress(AccessDeniedException):
+        if related := (await client.describe_key(key_id=key_arn)).key_metadata.multi_region_configuration:
+            keys = (related.primary_key, *(related.replica_keys or ()))
+            where = ", ".join(each.region or "" for each in keys if each is not None and each.arn != key_arn)
+    return (f"the related keys in {where}, which have their own policies and decrypt the same data",) if where else ()
 
 
 def _only(rows: Iterable[PrincipalAccess], is_kept: Callable[[str], bool]) -> list[PrincipalAccess]:

@@ -1039,7 +1039,7 @@ class Operations(Calls):
     async def get_authorization_details(
         self, *, marker: str | None = None, timeout: float | None = None
     ) -> access.GetAuthorizationDetailsResponse:
-        """Lists the account's users, roles and groups with their policies and access keys (paginated)."""
+        """Lists the account's users, roles and groups with their policies (paginated)."""
         request = access.GetAuthorizationDetailsRequest(marker=marker)
         return await self._call(_GET_AUTHORIZATION_DETAILS, request, timeout)
 

@@ -988,7 +988,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def get_authorization_details(
         self, *, marker: str | None = None, timeout: float | None = None
     ) -> access.GetAuthorizationDetailsResponse:
-        """Lists the account's users, roles and groups with their policies and access keys (paginated)."""
+        """Lists the account's users, roles and groups with their policies (paginated)."""
         return self._run(lambda client: client.get_authorization_details(marker=marker, timeout=timeout))
 
     def register_hsm_cluster(

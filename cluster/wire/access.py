@@ -335,7 +335,7 @@ class FoundKey(Shape, frozen=True, kw_only=True):
     tags: dict[str, str] | None = None
     """Absent without the permission `kms:ListResourceTags` on this key."""
     details: KeyDetails | None = None
-    """Also needs `kms:GetKeyPolicy`, `kms:ListGrants`, `kms:GetKeyRotationStatus` and `kms:GetKeyLastUsage` on it."""
+    """Also needs the permissions to read the key's policy, grants, rotation status, rotations and last use."""
     last_use: FoundKeyUse | None = None
     """Absent without `include_last_use`, or without the permission `kms:GetKeyLastUsage` on this key."""
 
@@ -354,13 +354,6 @@ class GetAuthorizationDetailsRequest(Shape, frozen=True, kw_only=True):
     """The previous response's `next_marker`."""
 
 
-class AccessKeyDetails(Shape, frozen=True, kw_only=True):
-    access_key_id: str
-    is_active: bool
-    creation_date: UnixSeconds
-    last_used_date: UnixSeconds | None = None
-
-
 class IdentityDetails(Shape, frozen=True, kw_only=True):
     """A user, role or group."""
 
@@ -374,7 +367,6 @@ class IdentityDetails(Shape, frozen=True, kw_only=True):
     tags: dict[str, str] | None = None
     groups: tuple[str, ...] = ()
     """The unique ids of a user's groups."""
-    access_keys: tuple[AccessKeyDetails, ...] = ()
     trust_policy: str = ""
     """A role's trust policy as it was written."""
     principals: dict[str, str] | None = None

@@ -18,7 +18,7 @@ KINDS: Final = {
 }
 """The kinds of finding, most urgent first, each with its title."""
 NOT_COVERED: Final = (
-    "the root's access keys, which only operators can list; uses of multi-Region keys in other regions; sessions that "
+    "the root's access keys, which only operators can list; sessions that "
     "began under an earlier trust policy; whoever another account lets assume its roles; and access that a principal "
     "could give itself through IAM, which `keycluster key access` lists"
 )

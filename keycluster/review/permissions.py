@@ -28,7 +28,7 @@ from keycluster.review.principals import Parties, Party
 from keycluster.review.snapshot import ReviewedKey
 
 _READS: Final = ("kms:Describe", "kms:GetKey", "kms:List")
-REVIEWED_ACTIONS: Final = (BETWEEN_ACCOUNTS | {"kms:PutKeyPolicy"}) - {"kms:RevokeGrant"}
+REVIEWED_ACTIONS: Final = (BETWEEN_ACCOUNTS | {"kms:PutKeyPolicy", "kms:ReplicateKey"}) - {"kms:RevokeGrant"}
 """The actions that are reviewed. Reads count only for principals outside the account."""
 
 
@@ -113,21 +113,26 @@ class KeyPermissions:
                 (f"kms:{name}", grant.is_constrained) for name in grant.operations
             }
         statements = _statements(analysis, parties.unique_ids(details.principals))
-        actions = _actions(summary.key_spec, summary.key_usage)
+        actions = _actions(summary.key_spec, summary.key_usage, is_multi_region=summary.multi_region)
         self._keys.append(_Key(analysis, actions, statements, {name: frozenset(each) for name, each in grants.items()}))
         self._values.append(values)
         for identity in {*named, *grants}:
             self._naming[identity].append(place)
         self._classes[_class_of(self._keys[place], frozenset({EVERYBODY, account}), ())] |= 1 << place
 
+    def naming(self, identity: str) -> int:
+        """Returns the keys whose policy or grants name the identity itself."""
+        return set_of(self._naming.get(identity, ()))
+
     def of(self, identity: str) -> Permissions:
         """Returns one party's permissions. Add all keys first."""
         party = self._parties.by_identity[identity]
         principal, is_own = party.subject.principal, party.subject.principal.account == self._parties.account
         names = frozenset({*principal.itself, *principal.chain, principal.account})
-        special = set(self._naming.get(identity, ()))
-        # On the keys that don't name it, a session has its role's entry, and an outsider its account's or `*`.
-        has_all_keys = is_own and party.type != "session"
+        if party.type in ("provider", "service principal"):  # These can only assume roles.
+            return Permissions()
+        naming = grantee_names(principal) if is_own else names
+        special = {place for name in naming for place in self._naming.get(name, ())}
         classes = defaultdict(list)
         for place in special:
             classes[_class_of(self._keys[place], names, grantee_names(principal))].append(place)
@@ -135,7 +140,7 @@ class KeyPermissions:
         found = Permissions()
         for keys in (
             *map(set_of, classes.values()),
-            *(keys & generic for keys in self._classes.values() if has_all_keys),
+            *(keys & generic for keys in self._classes.values() if is_own),
         ):
             remaining = keys
             while remaining:
@@ -167,9 +172,10 @@ class KeyPermissions:
 
 
 @cache
-def _actions(spec: str, usage: str) -> tuple[str, ...]:
+def _actions(spec: str, usage: str, *, is_multi_region: bool) -> tuple[str, ...]:
     record = KeyRecord(KeyId(""), AccountId(""), ClusterTime(0), KeyState.ENABLED, (), spec, usage)
-    return tuple(action for action in actions_on(record) if action in REVIEWED_ACTIONS)
+    reviewed = REVIEWED_ACTIONS if is_multi_region else REVIEWED_ACTIONS - {"kms:ReplicateKey"}
+    return tuple(action for action in actions_on(record) if action in reviewed)
 
 
 def _bounds(action: str, granted: set[tuple[str, bool]]) -> GrantBounds:

@@ -9,6 +9,7 @@ from typing import Final
 from keycluster.client.access_paths import OUTSIDE
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Policy
+from keycluster.cluster.policies.conditions import WrittenCondition
 from keycluster.cluster.policies.trust import trust_problem
 from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.wire.access import AccessDecision, IdentityDetails
@@ -30,7 +31,7 @@ from keycluster.review.snapshot import Progress, Snapshot
 DAY_S: Final = 86_400
 _UNREADABLE: Final = (
     "it needs kms:ListAliases, and on the key kms:DescribeKey, kms:ListResourceTags, kms:GetKeyPolicy, kms:ListGrants, "
-    "kms:GetKeyRotationStatus and kms:GetKeyLastUsage, at a node of release 0.4.0 or later"
+    "kms:GetKeyRotationStatus, kms:ListKeyRotations and kms:GetKeyLastUsage, at a node of release 0.4.0 or later"
 )
 
 
@@ -53,7 +54,7 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
     arns = cache(partial(_arns, [key.arn for key in snapshot.keys]))
     for number, (identity, party) in enumerate(parties.by_identity.items()):
         progress(f"Followed the roles of {number:,} of {len(parties.by_identity):,} principals")
-        indirect, groups = chains.of(identity), []
+        indirect, groups, named = chains.of(identity), [], on_keys.naming(identity)
         for permissions in (direct[identity], indirect.permissions):
             for allowed, conditional, keys in permissions.groups():
                 listed, is_inverted = arns(keys)
@@ -62,7 +63,9 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
                     count=keys.bit_count(), keys=listed, is_inverted=is_inverted,
                 )  # fmt: skip
                 groups.append(group)
-                for place in members(keys) if party.type in OUTSIDE else ():
+                # A public key is one finding, not another for each outsider that some policy names.
+                shared = keys if group.is_indirect else keys & named
+                for place in members(shared) if party.type in OUTSIDE else ():
                     outside[place].append((party.arn, group))
         count = (direct[identity].keys | indirect.permissions.keys).bit_count()
         if count or party.type not in OUTSIDE:
@@ -107,10 +110,21 @@ def _trust_findings(
             continue
         who = {"anyone": "Every account", "provider": f"Tokens from {party.arn.partition('/')[2]}"}.get(party.type)
         terms = "".join(f", {'if' if one.effect == 'Allow' else 'unless'} {one.text}" for one in tests)
-        is_unrestricted = all(one.text.partition(" ")[0].endswith(":aud") and " and " not in one.text for one in tests)
-        is_open = party.type == "anyone" or (party.type == "provider" and is_unrestricted)
+        is_open = party.type == "anyone" or (party.type == "provider" and _admits_every_token(policy, party.arn))
         kind = "open-trust" if is_open else "outside-trust"
         yield Finding(kind=kind, subject=role.arn, detail=f"{who or party.arn} can assume it{terms}.")
+
+
+def _admits_every_token(policy: Policy, provider: str) -> bool:
+    """Whether an Allow for the provider tests no claim that tells its subjects apart."""
+
+    def restricts(condition: WrittenCondition) -> bool:
+        is_claim = condition.key.name.startswith("oidc:") and condition.key.name != "oidc:aud"
+        is_wildcard = "Like" in condition.operator and any(not value.strip("*") for value in condition.values)
+        return is_claim and not is_wildcard and "Not" not in condition.operator and condition.operator != "Null"
+
+    allows = (one for one in policy.document.statements if one.admits_tokens and provider in one.named.providers)
+    return any(not any(map(restricts, one.conditions)) for one in allows)
 
 
 def _sharing_findings(snapshot: Snapshot, outside: Mapping[int, list[tuple[str, KeyGroup]]]) -> Iterator[Finding]:
@@ -142,22 +156,29 @@ def _key_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator[Findin
 
 def _credential_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator[Finding]:
     now = snapshot.account.time
-    for user in snapshot.identities:
-        for key in user.access_keys:
-            name = key.access_key_id + ("" if key.is_active else " (inactive)")
-            since = key.last_used_date or key.creation_date
-            if snapshot.account.tracks_access_keys and now - since >= thresholds.unused_days * DAY_S:
-                detail = f"{name}: {_unused(key.last_used_date, since)}"
-                yield Finding(kind="unused-credential", subject=user.arn, detail=detail)
-            if now - key.creation_date >= thresholds.credential_days * DAY_S:
-                detail = f"{name}: Created on {_date(key.creation_date)}."
-                yield Finding(kind="old-credential", subject=user.arn, detail=detail)
+    for key in snapshot.access_keys:
+        name, since = key.access_key_id + ("" if key.is_active else " (inactive)"), key.last_used or key.created
+        if snapshot.account.tracks_access_keys and now - since >= thresholds.unused_days * DAY_S:
+            yield Finding(
+                kind="unused-credential", subject=key.user_arn, detail=f"{name}: {_unused(key.last_used, since)}"
+            )
+        if now - key.created >= thresholds.credential_days * DAY_S:
+            yield Finding(
+                kind="old-credential", subject=key.user_arn, detail=f"{name}: Created on {_date(key.created)}."
+            )
 
 
 def _left_out(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bool) -> Iterator[str]:
     account, tracked = snapshot.account, snapshot.account.tracking_start_date
     if count := len(snapshot.unreadable):
         yield f"{count:,} of {count + len(snapshot.keys):,} keys, whose details you may not read"
+    if count := snapshot.unreadable_users:
+        yield f"the access keys of {count:,} users, which need iam:ListAccessKeys and iam:GetAccessKeyLastUsed"
+    if count := sum(key.summary.multi_region for key in snapshot.keys):
+        yield (
+            f"other regions' policies and uses of {count:,} multi-Region keys, whose replicas decrypt the same data: "
+            "review those regions too"
+        )
     if is_inconsistent:
         yield "policies or groups that changed during the review: run it again"
     if tracked is None or not account.tracks_access_keys:

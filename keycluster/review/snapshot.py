@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire import access
-from keycluster.cluster.wire.errors import NotFoundException
+from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityException, NotFoundException
 
 KEYS_PER_PAGE: Final = 100
 
@@ -24,6 +24,14 @@ class ReviewedKey(NamedTuple):
     details: access.KeyDetails
 
 
+class ReviewedAccessKey(NamedTuple):
+    user_arn: str
+    access_key_id: str
+    is_active: bool
+    created: float
+    last_used: float | None
+
+
 @dataclass(slots=True)
 class Snapshot:
     """An account's data. Its pages were read at different times."""
@@ -35,6 +43,9 @@ class Snapshot:
     keys: list[ReviewedKey] = field(default_factory=list)
     unreadable: list[access.FoundKey] = field(default_factory=list)
     """The keys whose details the caller may not read."""
+    access_keys: list[ReviewedAccessKey] = field(default_factory=list)
+    unreadable_users: int = 0
+    """The number of users whose access keys, or their last uses, the caller may not read."""
 
     @property
     def account_id(self) -> str:
@@ -53,6 +64,13 @@ async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
         policies |= page.policies
         progress(f"Read {len(identities):,} users, roles and groups")
     snapshot = Snapshot(page, identities, policies)
+    users = [each.arn for each in identities if each.arn.split(":", 5)[5].startswith("user/")]
+    for number, arn in enumerate(users):
+        progress(f"Read the access keys of {number:,} of {len(users):,} users")
+        try:
+            snapshot.access_keys += await _access_keys(client, arn)
+        except (AccessDeniedException, NoSuchEntityException):  # It may also have just been renamed or deleted.
+            snapshot.unreadable_users += 1
     async for keys in client.paginate(client.search_keys, detailed=True, limit=KEYS_PER_PAGE):
         for key in keys.keys:
             # Policies can test aliases, so a key can't be reviewed without them.
@@ -65,6 +83,15 @@ async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
             snapshot.keys.append(ReviewedKey(key.key_arn, key.aliases, key.tags, key.summary, details))
         progress(f"Read {len(snapshot.keys) + len(snapshot.unreadable):,} keys")
     return snapshot
+
+
+async def _access_keys(client: KeyClient, user_arn: str) -> list[ReviewedAccessKey]:
+    found = []
+    for key in (await client.iam.list_access_keys(user_name=user_arn.rpartition("/")[2])).access_key_metadata:
+        use = (await client.iam.get_access_key_last_used(access_key_id=key.access_key_id)).access_key_last_used
+        is_active = key.status == "Active"
+        found.append(ReviewedAccessKey(user_arn, key.access_key_id, is_active, key.create_date, use.last_used_date))
+    return found
 
 
 async def _all_grants(client: KeyClient, key_arn: str) -> tuple[access.GrantSummary, ...]:

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from keycluster.client.access_reports import current_exposures, key_access, policy_preview, policy_risks
+from keycluster.client.access_reports import current_exposures, direction, key_access, policy_preview, policy_risks
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.full import FULL
@@ -153,6 +153,33 @@ def test_the_preview_lists_a_wider_condition_but_not_an_equivalent_policy(region
 
     assert changed(*old, allow("kms:Encrypt", ann.principal, Condition=RED)) == [ann.principal]
     assert changed(old[1] | {"Sid": "Moved"}, ADMIN, allow("kms:Encrypt", bob.principal)) == [bob.principal]
+
+
+def test_the_preview_lists_a_role_whose_sessions_policies_stop_or_begin_to_count(region):
+    role, client = region.identities.create_role("app"), RegionClient(region)
+    only_role = {"StringEquals": {"aws:PrincipalArn": role, "aws:PrincipalAccount": ACCOUNT}}
+    named, everybody = allow("kms:Decrypt", role), allow("kms:Decrypt", "*", Condition=only_role)
+    for old, new, expected in ((named, everybody, "gains"), (everybody, named, "loses")):
+        [row] = client.run(policy_preview, region.key(ADMIN, old), policy(ADMIN, new)).changes
+        assert (row.principal, direction(row.access[0])) == (role, expected)
+
+
+def test_a_filter_keeps_the_entries_that_stand_for_the_principal(region):
+    key = region.key(ADMIN, allow("kms:Encrypt", OTHER_ROOT), allow("kms:Decrypt", "*"))
+    report = RegionClient(region).run(key_access, key, principal_filter=f"arn:aws:iam::{OTHER_ACCOUNT}:user/bob")
+    assert {row.principal for row in report.principals} == {"*", OTHER_ROOT}
+    assert current_exposures(report)
+
+
+def test_replicating_is_an_escalation_and_related_keys_are_an_omission(region):
+    ann, client = region.user("ann", allow("kms:ReplicateKey")), RegionClient(region)
+    single, related = region.key(), region.key(multi_region=True)
+    for key in (single, related):
+        report = client.run(key_access, key, action_names=["kms:Decrypt"])
+        assert (ann.principal in {path.principal for path in report.escalations}) is (key == related)
+        assert not report.left_out
+    auditor = region.user("auditor", allow(["keycluster:*", "kms:GetKeyPolicy", "kms:ListGrants"]))
+    assert "related keys" in RegionClient(region, auditor).run(key_access, related).left_out[0]
 
 
 def test_public_access_outside_parties_and_a_lockout_are_risks(region):

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 
 import pytest
 from msgspec.structs import replace
@@ -16,9 +17,10 @@ from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.review.findings import Thresholds, csv_rows
 from keycluster.review.report import DAY_S, review_account
 from keycluster.review.snapshot import read_snapshot
+from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.full import FULL
 from tests.support.identity_machine import trust_policy, web_trust_policy
-from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, policy
+from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, deny, policy
 from tests.support.random_accounts import AUDITED, ISSUER, PROVIDER, RandomAccounts, RegionClient, entries_for
 from tests.support.token_issuer import AUDIENCE
 
@@ -60,7 +62,7 @@ def test_the_review_agrees_with_the_report_on_each_key(seed):
     world = RandomAccounts(seed)
     keys, client = world.add_keys(14), RegionClient(world.region)
     review = review_of(world.region)
-    assert not review.left_out or "upgraded" in review.left_out[0]
+    assert not subjects(review, "unreviewed-key")
     direct, indirect = (cells(review, keys, is_indirect=each) for each in (False, True))
     expected, reached, outside = {}, set(), set()
     for key in keys:
@@ -70,7 +72,12 @@ def test_the_review_agrees_with_the_report_on_each_key(seed):
         reached |= {(key, path.principal, action) for path in report.paths for action in path.actions}
         parties = {each.principal for each in (*report.principals, *report.paths) if each.type in OUTSIDE}
         outside |= {at[0] for at in (*expected, *reached) if at[0] == key and at[1] in parties and at[2] in ACTIONS}
-    assert direct == {at: level for at, level in expected.items() if at[2] in ACTIONS}
+    # A session or outsider also has the keys on which a wider entry stands for it.
+    widened = {at for at in direct.keys() - expected.keys() if ":sts:" in at[1] or OTHER_ACCOUNT in at[1]}
+    assert all(any((key, each, action) in expected for each in entries_for(arn)) for key, arn, action in widened)
+    assert {at: direct[at] for at in direct.keys() - widened} == {
+        at: level for at, level in expected.items() if at[2] in ACTIONS
+    }
     assert direct
     # The report on one key gives an entry to everybody that any role on the way names. Here a wider one may stand in.
     for key, principal, action in (at for at in reached if at[2] in ACTIONS):
@@ -91,13 +98,31 @@ def test_it_finds_public_and_shared_keys_and_open_roles(region):
     any_token = trust_policy({"Federated": PROVIDER}, "sts:AssumeRoleWithWebIdentity", **{f"{ISSUER}:aud": AUDIENCE})
     trusts = {"all": trust_policy({"AWS": "*"}), "tokens": any_token, "pod": web_trust_policy()}
     trusts |= {"partner": trust_policy({"AWS": OTHER_ROOT}), "own": trust_policy({"AWS": ROOT})}
+    trusts["subjects"] = web_trust_policy("*").replace("StringEquals", "StringLike")
     roles = {name: region.identities.create_role(name, trust_policy=text) for name, text in trusts.items()}
     region.change(PutRolePolicy("partner", "own", policy(allow("kms:Decrypt", Resource=[through_role, private]))))
     review = review_of(region)
     assert subjects(review, "public-key") == {public}
     assert subjects(review, "shared-key") == {granted, through_role}
-    assert subjects(review, "open-trust") == {roles["all"], roles["tokens"]}
+    assert subjects(review, "open-trust") == {roles["all"], roles["tokens"], roles["subjects"]}
     assert subjects(review, "outside-trust") == {roles["pod"], roles["partner"]}
+
+
+def test_an_outsider_has_the_keys_of_its_account_and_the_public_ones(region):
+    bob = region.user("bob", account=OTHER_ACCOUNT).principal
+    *shared, public = (region.key(AUDITED, allow("kms:Encrypt", name)) for name in (bob, OTHER_ROOT, "*"))
+    review = review_of(region)
+    assert {each.principal: each.count for each in review.principals} == {bob: 3, OTHER_ROOT: 2, "*": 1, ROOT: 3}
+    assert (subjects(review, "shared-key"), subjects(review, "public-key")) == ({*shared}, {public})
+
+
+@pytest.mark.parametrize("action", ["iam:ListAccessKeys", "iam:GetAccessKeyLastUsed", "kms:ListKeyRotations"])
+def test_it_reveals_nothing_whose_own_action_is_denied(region, action):
+    region.key()
+    auditor = region.user("auditor", allow("*"), deny(action))
+    snapshot = snapshot_of(region, auditor)
+    assert not (snapshot.keys if action.startswith("kms:") else snapshot.access_keys)
+    assert re.match("1 of 1 keys|the access keys of 1 users", review_of(region, auditor).left_out[0])
 
 
 def test_it_finds_unused_and_old_keys_and_credentials(region):

@@ -3,6 +3,9 @@
 import asyncio
 import random
 from functools import partial
+from types import SimpleNamespace
+
+from msgspec.structs import replace
 
 from keycluster.client.pagination import AsyncPages
 from keycluster.cluster.schema.iam.boundaries import PutRolePermissionsBoundary
@@ -10,7 +13,7 @@ from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.groups import AddUserToGroup, CreateGroup
 from keycluster.cluster.schema.iam.inline_policies import PutGroupPolicy, PutRolePolicy, PutUserPolicy
 from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
-from keycluster.cluster.wire import access
+from keycluster.cluster.wire import access, iam
 from keycluster.cluster.wire import operations as wire
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
@@ -21,7 +24,9 @@ PROVIDER = f"arn:aws:iam::{ACCOUNT}:oidc-provider/{ISSUER}"
 ADMIN = allow(["kms:PutKeyPolicy", "kms:GetKeyPolicy", "kms:ListGrants", "kms:CreateGrant"], ROOT)
 ADDRESSES = ("192.0.2.1", "198.51.100.1")
 CONTEXTS = ({}, {"team": "red"})
-SESSIONS = (("plain", ()), ("named", ()), ("plain", (("team", "red"),)))
+SESSIONS = (("plain", ()), ("named", ()), ("plain", (("team", "red"),)), ("limited", ()))
+LIMIT = policy(allow("sts:*"))
+"""The session policy of a session named `limited`."""
 OF_CALLERS = (
     {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
     {"NotIpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
@@ -64,6 +69,15 @@ class RegionClient:
         self.get_authorization_details = partial(send, access.GetAuthorizationDetailsRequest)
         self.search_keys = partial(send, access.SearchKeysRequest)
         self.list_grants = partial(send, wire.ListGrantsRequest)
+        self.describe_key = partial(send, wire.DescribeKeyRequest)
+
+        async def read_iam(kind, **fields):
+            return region.read(f"iam:{kind.__name__.removesuffix('Request')}", kind(**fields), caller=caller)
+
+        self.iam = SimpleNamespace(
+            list_access_keys=partial(read_iam, iam.ListAccessKeysRequest),
+            get_access_key_last_used=partial(read_iam, iam.GetAccessKeyLastUsedRequest),
+        )
 
     def paginate(self, method, **fields):
         return AsyncPages(partial(method, **fields))
@@ -205,6 +219,7 @@ class RandomAccounts:
                 for address in ADDRESSES:
                     if target not in edges[source]:
                         body = machine.new_session("", role_arn=target[0], session=target[1], tags=target[2])
+                        body = replace(body, policy=LIMIT if target[1] == "limited" else "")
                         start(source, target, body, from_address(callers[source], address))
         self.region.hear()
         found = {}

@@ -82,6 +82,7 @@ _OF_RESOURCE: Final = frozenset(
 _EXACT: Final = tuple(one for name, one in OPERATORS.items() if name.startswith("String") and "Equals" in name)
 _FOREIGN: Final = AccessCondition(effect="Allow", text="the principal's own account allows it")
 _TOKEN: Final = AccessCondition(effect="Allow", text="the account's provider accepts the identity token")
+_SESSION_POLICY: Final = AccessCondition(effect="Allow", text="the session's own policies, if any, allow it")
 _ALIAS: Final = AccessCondition(effect="Allow", text="an identity policy allows it on the alias too")
 _TOO_COMPLEX: Final = AccessDecision(
     access=CONDITIONAL, reason="the policies are too complex to analyse", has_more_conditions=True
@@ -158,6 +159,13 @@ class EvaluatedTest(NamedTuple):
     holds: bool
     is_of_resource: bool
     """Whether it is in the resource's policy."""
+
+
+class _OpenStatement(NamedTuple):
+    allows: bool
+    is_exception: bool
+    names: frozenset[str]
+    tests: str
 
 
 class _Deferred:
@@ -323,24 +331,32 @@ class PrincipalAnalysis:
             self._decisions[inputs] = decision, rules  # Keeps the rules alive, so that their ids aren't reused.
         return self._decisions[inputs][0]
 
-    def is_equivalent(self, other: "PrincipalAnalysis", action: str) -> bool:
-        """Whether every request is certain to get the same decision in `other`, a result of `under`."""
-        access = self.decision(action).access
-        if access != other.decision(action).access:
-            return False
+    def compare(self, after: "PrincipalAnalysis", action: str) -> tuple[AccessDecision, AccessDecision, bool]:
+        """Returns the decisions in `after`, a result of `under`, and here, and whether they are certain to agree."""
+        will, was = after.decision(action), self.decision(action)
+        is_session = self._subject.principal.type == "AssumedRole"
+        if will.access != was.access or was.access == DENIED or (was.access == ALLOWED and not is_session):
+            return will, was, will.access == was.access
         try:
-            return access != CONDITIONAL or self._open_statements(action) == other._open_statements(action)
+            new, old = after._open_statements(action), self._open_statements(action)
         except OverBudget:
-            return False
+            return will, was, False
+        if was.access == CONDITIONAL:
+            return will, was, new == old
+        # Only a statement that names everybody or the session itself allows more than a session's own policies do.
+        direct = {EVERYBODY, self._subject.principal.user_id}
+        new, old = ({one for one in each if one.allows and one.names & direct} for each in (new, old))
+        limited = partial(replace, access=CONDITIONAL, conditions=(_SESSION_POLICY,))
+        return limited(will) if old - new else will, limited(was) if new - old else was, new == old
 
-    def _open_statements(self, action: str) -> set[tuple[object, ...]]:
+    def _open_statements(self, action: str) -> set[_OpenStatement]:
         """Returns all that `decide` can learn from the resource's policy. Raises OverBudget.
 
         That is the effect, the names and the open tests of each statement that can match a request of this principal.
         """
         policy, principal, question = self._on.policy, self._subject.principal, self._question(action)
         assert policy is not None
-        names, found = {*principal.itself, *principal.chain, principal.account}, set[tuple[object, ...]]()
+        names, found = {*principal.itself, *principal.chain, principal.account}, set[_OpenStatement]()
         denies, allows = self._on.view(policy).rules(action, Meter(DECISION_STEPS_MAX))
         for rule in (*denies, *allows):
             self._work.spend(RULE_STEPS)
@@ -355,7 +371,7 @@ class PrincipalAnalysis:
                     tests = json.dumps((policy.document.language_version, sorted(written, key=lambda one: one[0])))
                     self._work.spend(10 * len(tests))
             else:
-                found.add((rule.verdict.allowed, rule.is_exception, named, tests))
+                found.add(_OpenStatement(rule.verdict.allowed, rule.is_exception, named, tests))
         return found
 
     def _question(self, action: str) -> AccessRequest:

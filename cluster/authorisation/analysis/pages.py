@@ -157,9 +157,7 @@ class PageAnalysis:
             was, will, is_same = _DELETED, _DELETED, True
             if loaded is not None:
                 before = PrincipalAnalysis(old, loaded, self._compile(loaded))
-                after = before.under(new)
-                was, will = before.decision(action), after.decision(action)
-                is_same = before.is_equivalent(after, action)
+                will, was, is_same = before.compare(before.under(new), action)
             self._charge_response((will, was))
             decided.append(access.ActionAccess(actions=(action,), decision=will, previous=was, is_unchanged=is_same))
             if self._is_full:

@@ -48,7 +48,7 @@ DECLARATIONS: Final = (
     read(
         native_operation(
             "GetAuthorizationDetails",
-            "Lists the account's users, roles and groups with their policies and access keys (paginated).",
+            "Lists the account's users, roles and groups with their policies (paginated).",
             action="iam:GetAccountAuthorizationDetails",
         ),
         recorded=("marker",),

@@ -49,6 +49,7 @@ def _days(text: str) -> int:
 def _review(options: argparse.Namespace, output: Output) -> None:
     from msgspec.structs import replace
 
+    from keycluster.client.access_reports import selector
     from keycluster.client.csv_cells import csv_cell
     from keycluster.review.findings import CSV_COLUMNS, Thresholds, csv_rows
     from keycluster.review.report import review_account
@@ -65,8 +66,8 @@ def _review(options: argparse.Namespace, output: Output) -> None:
     finally:
         progress.clear()
     if options.principal is not None:
-        selected = (each for each in review.principals if options.principal.lower() in each.principal.lower())
-        review = replace(review, principals=tuple(selected))
+        is_selected = selector(options.principal, own_account=review.account)
+        review = replace(review, principals=tuple(each for each in review.principals if is_selected(each.principal)))
     if options.csv:
         writer = csv.writer(sys.stdout, lineterminator="\n")
         writer.writerow(CSV_COLUMNS)

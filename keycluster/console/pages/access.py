@@ -37,6 +37,7 @@ VIEWS: Final = {"main": "Main actions", "use": "Cryptographic actions", "all": "
 _MAIN: Final = (
     "Encrypt",
     "Decrypt",
+    "ReEncryptFrom",
     "GenerateDataKey",
     "Sign",
     "Verify",

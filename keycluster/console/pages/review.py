@@ -7,6 +7,7 @@ from typing import Final, cast
 import trio
 from starlette.responses import Response
 
+from keycluster.client.access_reports import selector
 from keycluster.console.csv_export import csv_response
 from keycluster.console.formatting import cli, url
 from keycluster.console.forms import BadInput
@@ -33,9 +34,10 @@ async def show(page: Page) -> Response:
             subjects[finding.kind].add(finding.subject)
         view = page.query.choice("view", (*KINDS, "principals"), next(iter(subjects), "principals"))
         search = page.query.text("q").lower()
+        is_selected = selector(search, own_account=review.account)
         findings = [each for each in review.findings if each.kind == view]
         rows: Sequence[object] = (
-            [each for each in review.principals if search in each.principal.lower()]
+            [each for each in review.principals if is_selected(each.principal)]
             if view == "principals"
             else [each for each in findings if search in f"{each} {review.aliases.get(each.subject)}".lower()]
         )

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.principal_names import current_arns
 from keycluster.cluster.policies import root
 from keycluster.cluster.schema.iam.aws_policies import is_aws_policy
-from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.groups import GroupRecord, groups_of
 from keycluster.cluster.schema.iam.identities import RoleRecord, roles_of, users_of
 from keycluster.cluster.schema.iam.managed_policies import (
@@ -22,11 +21,9 @@ from keycluster.cluster.schema.iam.managed_policies import (
     policy_arn,
 )
 from keycluster.cluster.schema.iam.organisations import load_membership
-from keycluster.cluster.schema.keys.last_use import load_key_use
 from keycluster.cluster.state_machine.iam.targets import Holder, holder_arn
 from keycluster.cluster.state_machine.keys.descriptions import unix_seconds
 from keycluster.cluster.state_machine.keys.last_use import ACCESS_KEYS_SINCE
-from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire import access
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.analysis_pages import sender_now
@@ -92,19 +89,7 @@ def _identity(call: Invocation, holder: Holder) -> access.IdentityDetails:
     if isinstance(holder, RoleRecord):
         principals = current_arns(call.node.view, holder.trusted)
         return replace(details, trust_policy=holder.trust_policy, principals=principals)
-    return replace(details, groups=holder.groups, access_keys=tuple(_access_keys(call, holder.access_keys)))
-
-
-def _access_keys(call: Invocation, ids: tuple[str, ...]) -> Iterator[access.AccessKeyDetails]:
-    view = call.node.view
-    for record in filter(None, (load_access_key(view, each) for each in ids)):
-        uses = (load_key_use(view, KeyId(record.access_key_id)), call.node.uses.last(record.access_key_id))
-        yield access.AccessKeyDetails(
-            access_key_id=record.access_key_id,
-            is_active=record.active,
-            creation_date=unix_seconds(record.created),
-            last_used_date=max((unix_seconds(use.time) for use in uses if use), default=None),
-        )
+    return replace(details, groups=holder.groups)
 
 
 HANDLERS: Final[dict[str, Handler]] = {"GetAuthorizationDetails": get_authorization_details}

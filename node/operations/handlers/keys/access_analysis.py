@@ -156,7 +156,8 @@ def _changes(loaded: LoadedPrincipal, subject: Subject, *, old: KeyAnalysis, new
     after = before.under(new)
 
     def cell(action: str) -> Cell | None:
-        return None if before.is_equivalent(after, action) else (after.decision(action), before.decision(action))
+        will, was, is_same = before.compare(after, action)
+        return None if is_same else (will, was)
 
     return cell
 

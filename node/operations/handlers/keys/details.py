@@ -13,7 +13,13 @@ from keycluster.cluster.state_machine.keys.descriptions import unix_seconds
 from keycluster.cluster.wire.access import GrantSummary, KeyDetails
 from keycluster.node.operations.framework.invocation import Invocation
 
-DETAIL_ACTIONS: Final = ("kms:GetKeyPolicy", "kms:ListGrants", "kms:GetKeyRotationStatus", "kms:GetKeyLastUsage")
+DETAIL_ACTIONS: Final = (
+    "kms:GetKeyPolicy",
+    "kms:ListGrants",
+    "kms:GetKeyRotationStatus",
+    "kms:ListKeyRotations",
+    "kms:GetKeyLastUsage",
+)
 """The actions that would reveal the same."""
 GRANTS_MAX: Final = 8
 
