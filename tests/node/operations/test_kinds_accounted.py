@@ -89,7 +89,7 @@ class RecordingRegion(KindsRegion):
             response, error = None, refusal
         details = CallDetails()
         if error is not None:
-            find_resources(self.machine.state, OPERATIONS[operation], caller, request, details)
+            find_resources(self.machine.state, OPERATIONS[operation], caller, request, details, error=error)
         answer = CallResult(1, operation, caller, response, error, request, details=details)
         self.trail.note(answer, caller, RequestOrigin("192.0.2.1"), "0" * 32)
         return answer
