@@ -47,12 +47,12 @@ def regions(tmp_path_factory) -> Iterator[Regions]:
 
 
 def masked(value: Any, name: str = "") -> Any:
-    """Leaves out the ids, secrets and times that each region generates."""
+    """Leaves out the ids, secrets, signed markers and times that each region generates."""
     if isinstance(value, dict):
         return {field: masked(member, field) for field, member in value.items()}
     if isinstance(value, list | tuple):
         return [masked(member) for member in value]
-    if isinstance(value, bytes | float) or name in ("SecretAccessKey", "SessionToken"):
+    if isinstance(value, bytes | float) or name in ("SecretAccessKey", "SessionToken", "NextMarker"):
         return None
     return GENERATED.sub("", value) if isinstance(value, str) else value
 
