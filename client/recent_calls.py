@@ -187,4 +187,4 @@ def _sides(record: dict[str, Any], key_arn: str) -> list[tuple[str, str]]:
         return [source]
     if len(keys) < 2:
         return [source, destination]
-    return [source] if "alias/" in named and keys[0] == key_arn else [destination]
+    return [destination] if keys[0] == key_arn else [source]  # A record lists the response's key first.

@@ -1,5 +1,7 @@
 """The policy preview checks every caller and action of the last 30 days, or says what it left out."""
 
+import json
+
 import pytest
 import trio
 
@@ -58,3 +60,15 @@ def test_a_rare_caller_is_checked(check, elements, expected):
 def test_callers_that_time_did_not_suffice_for_are_counted(check, monkeypatch):
     monkeypatch.setattr(module, "CALLS_PER_REQUEST", 1)
     assert "2 of 3 pairs" in check(None, 0).omissions[-1]
+
+
+@pytest.mark.parametrize("by_alias", [True, False])
+def test_each_key_of_a_re_encrypt_is_checked_for_its_own_side(site, by_alias):
+    client = site.new_account().client
+    source, destination = (client.create_key().key_metadata.arn for _ in range(2))
+    client.create_alias(alias_name="alias/new", target_key_id=destination)
+    blob = client.encrypt(key_id=source, plaintext=b"x").ciphertext_blob
+    client.re_encrypt(ciphertext_blob=blob, destination_key_id="alias/new" if by_alias else destination)
+    record = json.loads(delivered(site.operator.client, client, operation="ReEncrypt")[0].cloud_trail_event)
+    actions = [[call.action_name for call in module.recorded_calls(record, key)] for key in (source, destination)]
+    assert actions == [["kms:ReEncryptFrom"], ["kms:ReEncryptTo"]]
