@@ -7,10 +7,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import anyio
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from keycluster.client.operations import Operations
+from keycluster.cluster.wire.errors import UnsupportedOperationException
 from keycluster.cluster.wire.trail import (
+    SEARCH_VERSION,
     CallerEvents,
     EventCount,
     LookupEventsRequest,
@@ -29,6 +31,8 @@ class SearchResult:
     last: LookupEventsResponse = field(default_factory=lambda: LookupEventsResponse(events=()))
     """The last page that was fetched. If the search is unfinished, it has `searched_until`."""
     unreadable_files: int = 0
+    older_node: str = ""
+    """A node that returned a page without extending the filters, because it runs an older release."""
 
     def add(self, page: LookupEventsResponse) -> None:
         self.events += page.events
@@ -41,6 +45,11 @@ class SearchResult:
     def omissions(self) -> list[str]:
         """Describes the matching events that are missing, apart from those of pages that weren't fetched."""
         omissions = list(self.last.omissions)
+        if self.older_node:
+            omissions.append(
+                f"Node {self.older_node} runs an older release, which matches filters literally. Other calls with an "
+                "alias's key, a caller's sessions and its calls under other names are missing."
+            )
         if self.last.own_files_only:
             omissions.append(
                 f"Calls at other nodes are missing: node {self.last.node} reads only the audit files on its own disk. "
@@ -64,16 +73,38 @@ async def search_trail(
     """Fetches pages until the search ends, has `count` events, or has taken `seconds`.
 
     `client_at` gets the node of the previous page, or "". `on_page` may remove the events that it has dealt with.
+    Raises UnsupportedOperationException if a node of an older release has ignored a part of the request.
     """
     result, deadline, token = SearchResult(), anyio.current_time() + seconds, request.next_token
     while True:
         paging = {"max_results": int(min(EVENTS_PER_CALL, count)), "next_token": token}
         page = await client_at(result.last.node).lookup_events(**asdict(request) | paging)
+        if page.search_version < SEARCH_VERSION:
+            page = _from_older_node(page, request)
+            if "alias/" in (request.key or "").lower() or (request.principal and not request.own_calls_only):
+                result.older_node = page.node
         result.add(page)
         on_page(result)
         count, token = count - len(page.events), page.next_token
         if token is None or count <= 0 or anyio.current_time() >= deadline:
             return result
+
+
+def _from_older_node(page: LookupEventsResponse, request: LookupEventsRequest) -> LookupEventsResponse:
+    """Such a node drops the request's unknown fields without an error."""
+    for is_used, ability in (
+        (request.resource, "search by IAM resource"),
+        (request.writes_only, "search for writes"),
+        (request.group_by_caller, "group calls by caller"),
+    ):
+        if is_used:
+            raise UnsupportedOperationException(
+                f"Node {page.node} runs an older release, which can't {ability}. Try again when all nodes are upgraded."
+            )
+    note = (
+        f"Node {page.node} runs an older release: it hides no reads, and doesn't report calls that were only counted."
+    )
+    return replace(page, notes=(note,))
 
 
 @dataclass(slots=True)

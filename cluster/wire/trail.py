@@ -10,6 +10,8 @@ from keycluster.cluster.wire.constraints import Length, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 CONSOLE_USER_AGENT: Final = "keycluster-console"
+SEARCH_VERSION: Final = 2
+"""This release's `LookupEventsResponse.search_version`."""
 TIME_MAX: Final = 253_370_764_800
 """The latest time in a request: the start of the year 9999."""
 
@@ -45,7 +47,7 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     """`success`, `error`, or an error code such as `AccessDenied`."""
     writes_only: bool | None = None
     hide_console_reads: bool | None = None
-    """Leaves out the successful reads of metadata that the web console made."""
+    """Leaves out the successful reads of metadata whose client claimed to be this account's web console."""
     start_time: UnixSeconds | None = None
     end_time: UnixSeconds | None = None
     """Both times are inclusive."""
@@ -99,6 +101,7 @@ class CallerEvents(Shape, frozen=True, kw_only=True):
     """One caller's matching events of one operation."""
 
     events: int
+    """A record with a `count`, such as `RefusedRequests`, adds that many, here and in `EventCount`."""
     errors: int
     """The number of those events that have an error code."""
     first_time: UnixSeconds
@@ -138,6 +141,9 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """The events that the filters ask for, but that the search can't find."""
     trail_start: UnixSeconds | None = None
     """On the last page: the start of the trail's first day, if the search reaches back further."""
+    search_version: int = 1
+    """A node with version 1, of release 0.3.0, ignores `resource`, `writes_only`, `hide_console_reads` and
+    `group_by_caller`, extends no filter, and reports no omissions."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):
@@ -223,6 +229,8 @@ class GetUsageResponse(Shape, frozen=True, kw_only=True):
     remarks: tuple[str, ...] = ()
     """Caveats about the numbers."""
     next_marker: str | None = None
+    unreadable_files: int = 0
+    """The number of damaged files, whose calls are missing."""
 
 
 class VerifyTrailRequest(Shape, frozen=True, kw_only=True):

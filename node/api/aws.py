@@ -30,6 +30,7 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     UnrecognizedClientException,
 )
+from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.api.aws_services import AwsService, AwsServices
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
 from keycluster.node.api.connection_handler import ConnectionHandler
@@ -276,9 +277,9 @@ class _Connection(ConnectionHandler):
         user_agent = request.headers.get(b"user-agent", b"")
         if user_agent != self._user_agent:
             self._user_agent = user_agent
-            self._origin = replace(
-                self._origin, user_agent=user_agent[:USER_AGENT_BYTES_MAX].decode("utf-8", "replace")
-            )
+            name = user_agent[:USER_AGENT_BYTES_MAX].decode("utf-8", "replace")
+            # Searches can hide the console's reads, and it never uses this API.
+            self._origin = replace(self._origin, user_agent=f"[{name}]" if name == CONSOLE_USER_AGENT else name)
         return service, request.keeps_alive, request.method == b"HEAD"
 
     def _pass_out(self, answers: list[CallResult], manners: list[_Manner], came: float) -> None:

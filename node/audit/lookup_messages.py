@@ -36,6 +36,8 @@ class Search(Message, frozen=True):
     now: float = 0.0
     alias_key: str = ""
     """The ARN of the key that the request's alias points to, if the account has that alias."""
+    is_caller_known: bool = False
+    """Whether the account has the access key, user or role that the request's `principal` names."""
 
 
 class CountUsage(Message, frozen=True):

@@ -71,7 +71,7 @@ def find_resources(
     elif error.denial is not None:
         details.denial = error.denial
     elif details.denial is None and details.denied_key_id and denied:  # No policy had to be evaluated.
-        details.denial = not_shared(owner_of(denied), operation.action)
+        details.denial = msgspec.structs.replace(not_shared(owner_of(denied), operation.action), resource=denied)
 
 
 def names_other_account(operation: Operation, request: Any, caller: Caller, details: CallDetails) -> bool:

@@ -111,7 +111,6 @@ def test_names(trail, capsys, options, days):
         ("--caller group/admins", "user/NAME"),
         (f"--caller {arn(KEY)}", "names no caller"),
         ("--resource alice", "names no IAM resource"),
-        ("--succeeded --refused", "has no error"),
         ("--dir region", "either PLACE or a region"),
         ("--key orders", "begins with alias/"),
         (f"--key arn:aws:iam::{ACCOUNT}:role/api", "not a key's id"),

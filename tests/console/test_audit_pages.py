@@ -108,3 +108,23 @@ def test_a_user_without_the_permission_sees_nothing(site, used, path):
     account, key, _ = used
     view = site.log_in(account.user(path.replace("/", "-"), allow("kms:*"))).get(path)
     assert (view.status, key.key_id in view.response.text) == (403, False)
+
+
+def test_a_search_for_a_principal_hides_no_reads_by_default(used):
+    view = used[2].get("/audit", principal="root")
+    assert "--hide-console-reads" not in view.commands[0]
+    assert "claim to be the console's are hidden" in view.follow("Hide them").text
+
+
+def test_why_names_the_denied_key_of_another_accounts_re_encrypt(site):
+    owner, guest = site.new_account(), site.new_account()
+    source = owner.client.create_key().key_metadata.arn
+    shared = policy(allow("kms:*", owner.id), allow("kms:ReEncrypt*", guest.id))
+    destination = owner.client.create_key(policy=shared).key_metadata.arn
+    blob = owner.client.encrypt(key_id=source, plaintext=b"x").ciphertext_blob
+    with pytest.raises(errors.AccessDeniedException):
+        guest.client.re_encrypt(ciphertext_blob=blob, destination_key_id=destination)
+    for account in (owner, guest):
+        delivered(site.operator.client, account.client, operation="ReEncrypt")
+        why = site.log_in(account.root).get("/audit", operation="ReEncrypt").follow("Why?").text
+        assert (source in why, f"Resource {destination}" in why) == (account is owner, False)

@@ -1,6 +1,7 @@
 """`LookupEvents`, `GetUsage` and `VerifyTrail` in a real region, with boto3 and `KeyClient`."""
 
 import json
+import time
 
 import boto3
 import pytest
@@ -8,6 +9,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from keycluster import errors
+from keycluster.cli.main import main
 from tests.support.policy_region import allow
 from tests.support.region.delivered_events import all_events, delivered
 from tests.support.waiting import wait_for
@@ -120,3 +122,52 @@ def test_verification_covers_the_callers_files_only(site, used):
     assert all(broken.id in finding.file for finding in report.findings)
     report = wait_for(lambda: (found := used[0].client.verify_trail()).verdict and found)
     assert (report.verdict, report.findings, report.files > 0) == ("sound", (), True)
+
+
+def test_a_call_at_the_aws_api_is_never_the_consoles(site):
+    account = site.new_account()
+    client = cloudtrail(site, account.root)
+
+    def rename(request, **_rest):
+        request.headers["User-Agent"] = "keycluster-console"
+
+    client.meta.events.register("before-send.*.*", rename)
+    client.describe_trails()
+    client.lookup_events()
+    delivered(site.operator.client, account.client, operation="DescribeTrails")
+    shown = all_events(account.client, operation="LookupEvents", hide_console_reads=True)
+    assert any("keycluster-console" in one.cloud_trail_event for one in shown)
+
+
+def test_only_an_unknown_caller_is_an_omission(site):
+    account, other = site.new_account(), site.new_account()
+    account.user("idle")
+    for principal, count in (("user/idle", 0), (account.root.access_key_id, 0), (other.root.access_key_id, 1)):
+        page = account.client.lookup_events(principal=principal, operation="Sign", own_calls_only=True)
+        assert (len(page.omissions), page.search_version) == (count, 2)
+
+
+@pytest.fixture
+def damaged(site):
+    account = site.new_account()
+    account.client.generate_random(number_of_bytes=1)
+    files = site.region.folder / "objects/AWSLogs" / account.id / "CloudTrail"
+    delivered(site.operator.client, account.client, operation="GenerateRandom")
+    sound = min(files.rglob("*.gz"))
+    sound.with_name(f"{sound.name.rpartition('_')[0]}_{'0' * 16}.json.gz").write_bytes(b"x")
+    return account
+
+
+def test_the_aws_api_fails_if_a_damaged_file_may_have_events_of_the_period(site, damaged):
+    client = cloudtrail(site, damaged.root)
+    with pytest.raises(ClientError, match="damaged audit file"):
+        client.lookup_events()
+    client.lookup_events(StartTime=time.time() + 120)
+
+
+def test_commands_report_the_same_through_the_api_as_on_files(site, damaged, tmp_path, capsys):
+    keys = {"access_key_id": damaged.root.access_key_id, "secret_access_key": damaged.root.secret_access_key}
+    (tmp_path / "endpoints.json").write_text(json.dumps(site.region.read() | keys))
+    assert main(["audit", "usage", "--dir", str(tmp_path), "--json"]) == 1
+    assert main(["audit", "query", "--dir", str(tmp_path), "--json"]) == 1
+    assert "aren't delivered yet" in capsys.readouterr().err

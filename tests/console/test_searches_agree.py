@@ -97,7 +97,7 @@ def test_random_filters(busy, capsys, seed):
     draw, offered = random.Random(seed), choices(account, records)
     filters = {name: draw.choice(list(offered[name])) for name in draw.sample(list(offered), seed % 4)}
     expected = [one for one in records if all(offered[name][value](one) for name, value in filters.items())]
-    expected = [one for one in expected if "console" in filters or not is_console_read(one)]
+    expected = [one for one in expected if {"console", "principal"} & filters.keys() or not is_console_read(one)]
     filters["to"] = max(one["eventTime"] for one in records)[:-1]
     (command,) = browser.get("/audit", **filters).commands
     words = shlex.split(command.replace(" --region us-east-1", ""))[1:]

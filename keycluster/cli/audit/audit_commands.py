@@ -105,6 +105,9 @@ def _query(options: argparse.Namespace, output: Output) -> int:
     from keycluster.client.trail_search import by_caller
 
     request = _request(options)
+    if options.succeeded and (options.refused or options.error):  # Released with status 0.
+        print("keycluster: no record matches: a call that succeeded has no error", file=sys.stderr)
+        return 0
     limit = options.limit if output.json else options.limit or ROWS
     search = search_files if reads_files(options) else search_region
     outcome = search(options, request, limit, _record_printer() if output.json else None)
@@ -140,8 +143,6 @@ def _request(options: argparse.Namespace) -> "LookupEventsRequest":
             raise CommandFailed(f"--{option}: {error}", status=MISTAKEN) from None
     if options.writes and options.operation and filters.operations_named(options.operation).isdisjoint(WRITES):
         raise CommandFailed(f"--writes: {options.operation} is not a write", status=MISTAKEN)
-    if options.succeeded and (options.refused or options.error):
-        raise CommandFailed("--succeeded: a call that succeeded has no error", status=MISTAKEN)
     if options.begin and options.end and options.begin >= options.end:
         raise CommandFailed("--since is after --until", status=MISTAKEN)
     start = options.begin and options.begin.timestamp()
@@ -149,31 +150,31 @@ def _request(options: argparse.Namespace) -> "LookupEventsRequest":
     return LookupEventsRequest(
         key=options.key,
         principal=options.caller,
-        own_calls_only=options.no_sessions,
+        own_calls_only=options.no_sessions or None,  # A page's token must be valid at older nodes too.
         resource=options.resource,
         operation=options.operation,
         result=options.error or ("error" if options.refused else "success" if options.succeeded else None),
-        writes_only=options.writes,
-        hide_console_reads=options.hide_console_reads,
-        group_by_caller=options.by_caller,
+        writes_only=options.writes or None,
+        hide_console_reads=options.hide_console_reads or None,
+        group_by_caller=options.by_caller or None,
         start_time=None if start is None else float(min(max(start, 0), TIME_MAX)),
         end_time=None if end is None else float(min(max(end, 0), TIME_MAX)),
     )
 
 
 def _notes(options: argparse.Namespace, outcome: "Outcome", limit: int | None, *, is_table: bool) -> Iterator[str]:
-    """Scripts that read JSON get only the omissions."""
     result = outcome.result
-    if is_table:
-        if not (result.events or result.callers):
-            yield "no record matches"
-        yield from result.last.notes
+    if is_table and not (result.events or result.callers):
+        yield "no record matches"
+    yield from result.last.notes
+    if options.hide_console_reads:
+        yield "reads of metadata that claim to be the console's are hidden; any client of the account can claim that"
     yield from (f"incomplete: {omission}" for omission in result.omissions)
     if result.last.trail_start is not None and options.begin is not None:
         yield f"the trail has no records before {_time(result.last.trail_start)[:10]}"
     if outcome.has_more:
         yield f"there are more than {limit:,} {'callers' if options.by_caller else 'records'}; see --limit"
-    if is_table and not options.places:
+    if not options.places:
         yield "this is the account's trail in one region, without the last minutes' calls that aren't delivered yet"
 
 

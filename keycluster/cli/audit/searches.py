@@ -4,6 +4,7 @@ import argparse
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
 from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -16,7 +17,8 @@ from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, r
 from keycluster.client.trail_search import SearchResult, search_trail
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse, TrailEvent
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
-from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.counted import CountedCalls
+from keycluster.node.audit_tools.reading.files import DATED, TrailFile, list_files
 from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name, short_name
 from keycluster.node.audit_tools.reading.links import ExtendedQuery, Links, needs_links
 from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
@@ -47,10 +49,12 @@ def search_files(
         query = extended.query
         with listing() as listed:
             files = list_files(sources, period=query.period, listed=listed)
-        if files:
-            extended.check_reach(accounts={file.account for file in files}, regions={file.region for file in files})
+        start = None if request.start_time is None else _later_start(sources, files, query.period.begin)
+        counted = CountedCalls(query)
         with readings(len(files), prints=print_record is not None) as reading:
-            found = search(files, query, newest_first=not options.oldest_first, reporter=reading)
+            found = search(
+                files, query, newest_first=not options.oldest_first, reporter=reading, on_content=counted.add_file
+            )
             first = list(islice(found, 1))
             if not first and query.key:  # Only now: a rejected call's record may have any string as its key.
                 _check_key(query.key)
@@ -62,8 +66,24 @@ def search_files(
             else:
                 result.events = [_described(record, query) for record in islice(chain(first, found), limit)]
                 has_more = next(found, None) is not None
-    result.last = LookupEventsResponse(events=(), notes=tuple(extended.notes), omissions=tuple(extended.omissions))
+    if files:
+        extended.is_caller_known |= bool(first)
+        extended.check_reach(accounts={file.account for file in files}, regions={file.region for file in files})
+    omissions = (*extended.omissions, *counted.omissions)
+    result.last = LookupEventsResponse(events=(), notes=tuple(extended.notes), omissions=omissions, trail_start=start)
     return Outcome(result, has_more, unreadable | reading.unreadable)
+
+
+def _later_start(sources: "Sequence[Source]", in_period: Sequence[TrailFile], begin: datetime) -> float | None:
+    """Returns the start of the trail's first day, if that is after `begin`."""
+    if any(file.newest.date() <= begin.date() for file in in_period):
+        return None
+    with listing() as listed:
+        oldest = min(
+            (file.newest for file in list_files(sources, listed=listed) if file.newest >= DATED), default=begin
+        )
+    start = oldest.replace(hour=0, minute=0, second=0, microsecond=0)
+    return start.timestamp() if begin < start else None
 
 
 def _extended(

@@ -63,7 +63,7 @@ def _usage(options: argparse.Namespace, output: Output) -> int:
     from keycluster.node.audit_tools.reading.prices import make_bill
 
     prices = None if options.prices is None else _prices(options.prices)
-    usage, bill, remarks, unreadable = count_files(options) if reads_files(options) else fetch_usage(options)
+    usage, bill, remarks, unreadable, damaged = count_files(options) if reads_files(options) else fetch_usage(options)
     if prices is not None:
         bill = make_bill(usage, prices)
         remarks += bill.remarks()
@@ -78,6 +78,9 @@ def _usage(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         for remark in remarks:
             print(f"note: {printable(remark)}", file=sys.stderr if options.csv else sys.stdout)
+    if damaged and not unreadable:
+        print(f"keycluster: incomplete: damaged files were skipped: {damaged:,}", file=sys.stderr)
+        return 1
     return report_unreadable(unreadable, output)
 
 

@@ -32,6 +32,8 @@ class Report(NamedTuple):
     remarks: list[str]
     unreadable: dict[str, str]
     """The reason for each unreadable file, by location."""
+    unreadable_files: int
+    """Their number. A node reports only this."""
 
 
 def count_files(options: argparse.Namespace) -> Report:
@@ -49,7 +51,13 @@ def count_files(options: argparse.Namespace) -> Report:
                 files, account=options.account, month=month, now=now, reporter=reading, restores=restores
             )
     damage = [f"{len(reading.unreadable)} files can't be read, so their records aren't counted"]
-    return Report(usage, None, [*(damage if reading.unreadable else ()), *usage.remarks()], reading.unreadable)
+    return Report(
+        usage,
+        None,
+        [*(damage if reading.unreadable else ()), *usage.remarks()],
+        reading.unreadable,
+        len(reading.unreadable),
+    )
 
 
 def fetch_usage(options: argparse.Namespace) -> Report:
@@ -70,7 +78,7 @@ def fetch_usage(options: argparse.Namespace) -> Report:
         remarks.insert(0, f"calls at other nodes are missing: node {status.node} reads only its own audit files")
     lines = [Line(one.item, one.quantity, one.unit, one.free, one.price, Decimal(one.amount)) for one in report.bill]
     bill = None if report.currency is None else Bill(report.currency, lines, without_price=0)
-    return Report(_usage_of(account, Month.parse(report.month), keys), bill, remarks, {})
+    return Report(_usage_of(account, Month.parse(report.month), keys), bill, remarks, {}, report.unreadable_files)
 
 
 async def _all_pages(client: "KeyClient", month: str | None) -> tuple[GetUsageResponse, list[KeyUsage]]:

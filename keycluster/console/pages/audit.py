@@ -73,10 +73,15 @@ class Search:
             resource=texts["resource"] or None,
             operation=texts["operation"] or None,
             result=texts["result"] or None,
-            hide_console_reads=not texts["console"],
+            hide_console_reads=self.hides_console_reads or None,
             start_time=self.start,
             end_time=self.end,
         )
+
+    @property
+    def hides_console_reads(self) -> bool:
+        """A search for a principal shows them by default, because a stolen access key can claim to be the console."""
+        return self.texts["console"] == "off" or not (self.texts["console"] or self.texts["principal"])
 
     @property
     def is_by_caller(self) -> bool:
@@ -98,7 +103,7 @@ class Search:
             error="" if result in ("success", "error") else result,
             since=texts["from"],
             until=timestamp(self.end, f"{FIELD_TIME}:%S") if "T" in texts["to"] else texts["to"],
-            hide_console_reads=not texts["console"],
+            hide_console_reads=self.hides_console_reads,
             by_caller=self.is_by_caller,
         )
 
@@ -230,7 +235,7 @@ def _file_name(page: Page, result: SearchResult, request: LookupEventsRequest) -
         name += f"-only-node-{last.node}"
     if last.searched_until is not None:
         name += f"-only-after-{timestamp(last.searched_until, '%Y%m%dT%H%M%SZ')}"
-    if last.omissions or result.unreadable_files:
+    if last.omissions or result.unreadable_files or result.older_node:
         name += "-incomplete"
     return name + ("-without-console-reads" if request.hide_console_reads else "")
 

@@ -24,7 +24,8 @@ async def explain_record(page: Page) -> Response:
     event = await find_event(page)
     record = msgspec.json.decode(event.cloud_trail_event)
     denial = ((record.get("additionalEventData") or {}).get("keycluster") or {}).get("denial") or {}
-    principal, target = event.principal or "", denial.get("resource") or event.key or ""
+    only_key = None if event.event_name == "ReEncrypt" else event.key  # Either of its keys may have been denied.
+    principal, target = event.principal or "", denial.get("resource") or only_key or ""
     statement = Statement(
         policy_type=denial.get("policyType", ""),
         policy_name=denial.get("policyName", ""),
@@ -42,6 +43,7 @@ async def explain_record(page: Page) -> Response:
         event=event,
         record=record,
         denial=denial,
+        target=target,
         reason=denial.get("reason", "") if reason is None else reason.value,
         statement=statement,
         policy_url=statement_url(principal, target, statement),
@@ -68,6 +70,8 @@ def _changes_url(event: TrailEvent, target: str, statement: Statement) -> str:
 def _simulation_url(event: TrailEvent, record: dict[str, Any], denial: dict[str, Any]) -> str:
     """Returns the URL that evaluates the call again, with the condition values in its record, or ""."""
     if not (event.principal or "").startswith("arn:"):
+        return ""
+    if event.event_name == "ReEncrypt" and not denial.get("resource"):
         return ""
     service = event.event_source.partition(".")[0]
     action = denial.get("action") or f"{service}:{event.event_name}"

@@ -10,7 +10,7 @@ from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.links import LINKING, Links
-from keycluster.node.audit_tools.reading.query import QueryFilter
+from keycluster.node.audit_tools.reading.query import QueryFilter, matching_records
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
 
 ACCOUNT_BYTES_MAX: Final = 64 << 20
@@ -25,13 +25,19 @@ class LinkIndex:
 
     def __init__(self, bytes_max: int) -> None:
         self.links = Links(bytes_max)
-        self.unreadable = 0
+        self._damaged: set[str] = set()
+        self._retried: set[str] = set()
+        """The names of the files that this pass couldn't read, and that the one before it couldn't."""
         self._read: dict[date, array[int]] = {}
         """The hashes of the names of each day's files that have been read."""
         self._complete_at = -math.inf
         """The start of the last finished pass."""
         self._pass: tuple[float, date] | None = None
         """The start of the unfinished pass, and its next day."""
+
+    @property
+    def unreadable(self) -> int:
+        return len(self._damaged)
 
     @property
     def size(self) -> int:
@@ -45,6 +51,8 @@ class LinkIndex:
         Yields the size of each file that it read, and None after each day. It may be abandoned and called again.
         """
         while not min(asked_at, now) <= self._complete_at <= now:  # The region's time may have been corrected.
+            if self._pass is None:  # A damaged file may have been restored.
+                self._retried, self._damaged = self._damaged, set()
             begun, last = self._pass = self._pass or (now, date.max)
             for names in files.names_by_day(max(self.links.since, _FIRST_DAY), last):
                 if (newest := next(filter(None, map(newest_in, names)), None)) is None:
@@ -60,7 +68,7 @@ class LinkIndex:
         self, files: AccountFiles, names: list[str], read: "array[int]", summaries: Summaries
     ) -> Iterator[int]:
         known, wanted, new = set(read), QueryFilter.of(LINKING), []
-        for file in files.files_of(name for name in names if hash(name) not in known):
+        for file in files.files_of(name for name in names if hash(name) not in known and name not in self._damaged):
             if (summary := summaries.get(file)) is None or summary.may_match(wanted):
                 new.append(file)
             else:
@@ -68,18 +76,22 @@ class LinkIndex:
         files.source.expect(file.name for file in new)
         for file in new:
             size = self._add(file)
-            read.append(hash(file.name))
+            if file.name not in self._damaged:
+                read.append(hash(file.name))
             yield size
 
     def _add(self, file: TrailFile) -> int:
         try:
             parts = file.parts()
+            if file.name in self._retried:  # Or each pass would add the links before the damage again.
+                for part in parts:
+                    matching_records(LINKING, file, part)
             for part in parts:
                 self.links.add(file, part)
         except FileNotFoundError:  # Retention has deleted it.
             return 0
         except (DamagedFile, FileTooLarge):
-            self.unreadable += 1
+            self._damaged.add(file.name)
             return 0
         return parts.size
 

@@ -25,6 +25,7 @@ from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.summaries import RECORDS_PER_STEP, Summaries
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
+from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.events import Event, SeenEvents, decode_event, is_plain
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.filters import check_key_name
@@ -68,6 +69,9 @@ class Cursor(Struct, frozen=True, array_like=True):
     asked_at: float = 0.0
     """The time of the first page. The links must be at least this recent."""
     link_pages: int = 0
+    counted: int = 0
+    """The `CountedCalls.total` of the files that were considered."""
+    has_matched: bool = False
 
 
 class _Match(NamedTuple):
@@ -107,22 +111,29 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
             until = min(search.now, cursor.returned[0], QueryFilter(query).last)
             waiting = msgspec.json.encode(replace(cursor, link_pages=cursor.link_pages + 1))
             return SearchPage(LookupEventsResponse(events=(), searched_until=float(until)), waiting.decode())
-        page = _Page(files, caches, QueryFilter(extended.query), cursor, effort)
+        counted = CountedCalls(extended.query, cursor.counted)
+        counted.are_possible &= not search.needs_all_files  # The AWS API can't report them.
+        page = _Page(files, caches, QueryFilter(extended.query), cursor, effort, counted=counted)
         if request.interval_seconds:
             found = page.counts(request.interval_seconds)
         else:
             found = page.callers() if request.group_by_caller else page.events(request.max_results or 1)
     finally:
         files.source.expect(())
+    extended.is_caller_known |= search.is_caller_known or cursor.has_matched or _has_matches(found.response)
     extended.check_reach(accounts=(files.account,), regions=(files.region,))
     start = None if found.cursor else files.start()
     response = replace(
         found.response,
         notes=tuple(extended.notes),
-        omissions=tuple(extended.omissions),
+        omissions=(*extended.omissions, *counted.omissions),
         trail_start=start.timestamp() if start is not None and query.period.begin < start else None,
     )
     return SearchPage(response, found.cursor)
+
+
+def _has_matches(response: LookupEventsResponse) -> bool:
+    return bool(response.events or response.counts or response.callers)
 
 
 def _extend(
@@ -153,15 +164,24 @@ def _extend(
 
 class _Page:
     def __init__(
-        self, files: AccountFiles, caches: Caches, wanted: QueryFilter, cursor: Cursor, effort: _Effort
+        self,
+        files: AccountFiles,
+        caches: Caches,
+        wanted: QueryFilter,
+        cursor: Cursor,
+        effort: _Effort,
+        *,
+        counted: CountedCalls,
     ) -> None:
         self._files = files
         self._summaries = caches.summaries
-        self._cache = caches.files
         self._wanted = wanted
         self._cursor = cursor
         self._effort = effort
-        self._unreadable = 0
+        self._opener = _Opener(caches.files, effort)
+        self._reader = _Reader(self._opener, wanted, cursor.returned[0])
+        self._counted = counted
+        self._counted_filter = QueryFilter(counted.query)
         self._listed = cursor.listed
         self._new_files = self._list()
         self._next = next(self._new_files, None)
@@ -174,19 +194,29 @@ class _Page:
         for day in self._files.by_day(first.date(), last.date()):
             self._effort.work += LISTING_WORK
             new = [file for file in day if first <= file.newest and (listed is None or file.name < listed.name)]
-            self._files.source.expect(file.name for file in new if self._may_match(file))
+            self._files.source.expect(
+                file.name for file in new if self._may_match(file) or self._may_have_counted(file)
+            )
             yield from new
 
     def _take_next(self, file: TrailFile) -> str:
-        """Returns the file's tail."""
+        """Returns the file's tail. A search takes each file once, so this also adds up its counted calls."""
+        if self._may_have_counted(file):
+            reader = _Reader(self._opener, self._counted_filter, NEVER)
+            for second, matches in reader.matches(file, lambda: self._wanted.first):
+                for match in matches:
+                    self._counted.add(match.event, second)
         self._listed, self._next = self._files.tail(file), next(self._new_files, None)
         return self._listed
 
-    def _may_match(self, file: TrailFile) -> bool:
+    def _may_match(self, file: TrailFile, wanted: QueryFilter | None = None) -> bool:
         summary = self._summaries.get(file)
         if summary is None:
             return file.oldest.timestamp() <= self._wanted.last + 1
-        return summary.may_match(self._wanted)
+        return summary.may_match(wanted or self._wanted)
+
+    def _may_have_counted(self, file: TrailFile) -> bool:
+        return self._counted.are_possible and self._may_match(file, self._counted_filter)
 
     def _next_bound(self) -> int:
         """Returns the latest time that a record in a file that hasn't been considered can have, or -1."""
@@ -268,7 +298,7 @@ class _Page:
         groups: dict[str, CallerGroup] = {}
         if file is not None and self._may_match(file):
             seen.turn_to(file)
-            for second, matches in self._matches(file, lambda: self._wanted.first):
+            for second, matches in self._reader.matches(file, lambda: self._wanted.first):
                 for match in reversed(matches):
                     if seen.is_first(match.event):
                         add_to_group(groups, match.event, second, match.text)
@@ -285,17 +315,22 @@ class _Page:
             )
             return [minute for minute in shown if minute[1]]
         return [
-            (second, len(matches), sum(bool(match.event.error_code) for match in matches))
-            for second, matches in self._matches(file, lambda: wanted.first)
+            (
+                second,
+                sum(one.event.calls for one in matches),
+                sum(one.event.calls for one in matches if one.event.error_code),
+            )
+            for second, matches in self._reader.matches(file, lambda: wanted.first)
             if matches
         ]
 
     def _result(self, response: LookupEventsResponse, cursor: Cursor) -> SearchPage:
         split = cursor.split and self._files.named(cursor.split[0])
         until = max(self._next_bound(), *cursor.unfinished.values(), int(split.newest.timestamp()) if split else -1)
-        cursor = replace(cursor, listed=self._listed)
+        has_matched = cursor.has_matched or _has_matches(response)
+        cursor = replace(cursor, listed=self._listed, counted=self._counted.total, has_matched=has_matched)
         searched_until = None if until < 0 else float(min(until, self._wanted.last))
-        response = replace(response, searched_until=searched_until, unreadable_files=self._unreadable)
+        response = replace(response, searched_until=searched_until, unreadable_files=len(self._opener.unreadable))
         return SearchPage(response, "" if until < 0 else msgspec.json.encode(cursor).decode())
 
     def _newest(self, file: TrailFile, count: int) -> list[_Match]:
@@ -306,14 +341,49 @@ class _Page:
         def earliest() -> int:
             return first
 
-        for _, matches in self._matches(file, earliest):
+        for _, matches in self._reader.matches(file, earliest):
             found.update((match.position, match) for match in matches if match.position < self._cursor.returned)
             if len(found) >= count:
                 found = dict(heapq.nlargest(count, found.items()))
                 first = min(found)[0]
         return [match for _, match in heapq.nlargest(count, found.items())]
 
-    def _matches(self, file: TrailFile, earliest: Callable[[], int]) -> Iterator[tuple[int, list[_Match]]]:
+
+class _Opener:
+    """Opens a page's files, and counts the work."""
+
+    def __init__(self, cache: FileCache, effort: _Effort) -> None:
+        self.cache = cache
+        self.unreadable: set[str] = set()
+        self._effort = effort
+        self._latest: tuple[str, FileParts] | None = None
+        """Two readers open a file in turn, and it is decompressed once."""
+
+    def open(self, file: TrailFile) -> SplitFile | FileParts:
+        """Raises OSError and `DamagedFile`."""
+        if self._latest is not None and self._latest[0] == file.name:
+            parts, self._latest = self._latest[1], None
+            return self.cache.get(file) or parts
+        self._latest = None
+        self._effort.work += FILE_WORK
+        if (cached := self.cache.get(file)) is not None:
+            self._effort.work += cached.size
+            return cached
+        parts = file.parts(self.cache.file_bytes_max)
+        self._effort.work += parts.size
+        self._latest = file.name, parts
+        return parts
+
+
+class _Reader:
+    """Finds one filter's matches in files, up to the second `last`."""
+
+    def __init__(self, opener: _Opener, wanted: QueryFilter, last: int) -> None:
+        self._opener = opener
+        self._wanted = wanted
+        self._last = last
+
+    def matches(self, file: TrailFile, earliest: Callable[[], int]) -> Iterator[tuple[int, list[_Match]]]:
         """Yields the file's matches in batches, each with its second, and decodes them only then. Raises OSError.
 
         Seconds before `earliest()` are skipped. The newest tend to come first, so that the caller can raise it soon.
@@ -327,10 +397,10 @@ class _Page:
         except FileNotFoundError:  # Retention has deleted it.
             return
         except (DamagedFile, FileTooLarge):
-            self._unreadable += 1
+            self._opener.unreadable.add(file.name)
 
     def _seconds_in(self, split: SplitFile) -> list[int]:
-        last = min(self._wanted.last, self._cursor.returned[0])
+        last = min(self._wanted.last, self._last)
         return [second for second in split.by_second if self._wanted.first <= second <= last]
 
     def _matches_at(self, split: SplitFile, second: int) -> Iterator[list[_Match]]:
@@ -346,15 +416,12 @@ class _Page:
 
     def _splits(self, file: TrailFile, earliest: Callable[[], int]) -> Iterable[SplitFile]:
         """Returns the file, or its parts, if they can match. Raises OSError and `DamagedFile`."""
-        self._effort.work += FILE_WORK
-        if (cached := self._cache.get(file)) is not None:
-            self._effort.work += cached.size
-            return [cached]
-        parts = file.parts(self._cache.file_bytes_max)
-        self._effort.work += parts.size
+        parts = self._opener.open(file)
+        if isinstance(parts, SplitFile):
+            return [parts]
         if parts.whole is None:
             return self._split_parts(file, parts, earliest)
-        return [self._cache.split(file, parts.whole)] if self._may_contain(parts.whole) else []
+        return [self._opener.cache.split(file, parts.whole)] if self._may_contain(parts.whole) else []
 
     def _split_parts(self, file: TrailFile, parts: FileParts, earliest: Callable[[], int]) -> Iterator[SplitFile]:
         """Yields the last parts first. They usually fill the page; otherwise the file is decompressed again."""

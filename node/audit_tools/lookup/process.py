@@ -205,7 +205,12 @@ class Worker:
             ):
                 if progress.unreadable and isinstance(part, GetUsageResponse):
                     remark = f"{progress.unreadable:,} files can't be read: their calls are missing"
-                    _send_part(name, msgspec.structs.replace(part, remarks=(remark, *part.remarks)))
+                    _send_part(
+                        name,
+                        msgspec.structs.replace(
+                            part, remarks=(remark, *part.remarks), unreadable_files=progress.unreadable
+                        ),
+                    )
                 else:
                     _send_part(name, part)
         return Finished()

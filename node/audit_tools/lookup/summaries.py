@@ -25,7 +25,7 @@ class Summary:
     oldest: int
     records: int
     minutes: Sequence[tuple[int, int, int, int]]
-    """The start of each minute with records, their number, and the numbers of errors and of console reads in it."""
+    """The start of each minute with records, and the numbers of calls, of errors and of console reads in it."""
     hashes: "array[int]"
     """The sorted hashes of the file's terms. A collision only costs a read."""
 
@@ -55,11 +55,12 @@ class Summaries:
     def add(self, file: TrailFile, events: Iterable[Event]) -> Iterator[None]:
         """Summarises a file that has no summary yet. Yields after each short step, so that a search needn't wait."""
         oldest, records, errors = int(file.newest.timestamp()), Counter[int](), Counter[int]()
-        console_reads, hashes = Counter[int](), set[int]()
+        console_reads, hashes, total = Counter[int](), set[int](), 0
         for part in batched(events, RECORDS_PER_STEP):
-            kinds = Counter((one.event_time, bool(one.error_code), one.is_console_read) for one in part)
-            for (time, is_error, is_console_read), count in kinds.items():
-                second = second_of(file, time)
+            kinds = Counter((one.event_time, bool(one.error_code), one.is_console_read, one.calls) for one in part)
+            total += len(part)
+            for (time, is_error, is_console_read, calls), alike in kinds.items():
+                second, count = second_of(file, time), alike * calls
                 oldest = min(oldest, second)
                 records[second - second % 60] += count
                 errors[second - second % 60] += count * is_error
@@ -67,7 +68,7 @@ class Summaries:
             hashes.update(hash(term) & _HASH_MASK for term in terms_of(part))
             yield
         minutes = tuple((minute, count, errors[minute], console_reads[minute]) for minute, count in records.items())
-        self._summaries[file.name] = summary = Summary(oldest, records.total(), minutes, array("I", sorted(hashes)))
+        self._summaries[file.name] = summary = Summary(oldest, total, minutes, array("I", sorted(hashes)))
         self._free -= summary.size
         while self._free < 0:
             self._free += self._summaries.pop(next(iter(self._summaries))).size

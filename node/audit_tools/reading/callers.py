@@ -34,6 +34,6 @@ def add_to_group(groups: dict[str, CallerGroup], event: Event, second: int, text
     who = event.user_identity
     keys = " ".join(one.arn for one in event.resources or ()) if event.event_name == "ReEncrypt" else ""
     name = f"{who.account_id} {who.principal_id} {who.arn} {event.event_source} {event.event_name} {keys}"
-    one = CallerGroup(1, int(bool(event.error_code)), second, second, event, text)
+    one = CallerGroup(event.calls, event.calls if event.error_code else 0, second, second, event, text)
     if (group := groups.setdefault(name, one)) is not one:
         group.merge(one)

@@ -196,8 +196,19 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
 
     @property
     def is_console_read(self) -> bool:
-        """Whether the web console read metadata. Any client can claim to be it, so no use of a key ever counts."""
-        return self.user_agent == CONSOLE_USER_AGENT and not self.error_code and self.operation in METADATA_READS
+        """Whether the web console read metadata. Any client can claim to be it, so no use of a key ever counts,
+        nor another account's call."""
+        return (
+            self.user_agent == CONSOLE_USER_AGENT
+            and not self.error_code
+            and self.operation in METADATA_READS
+            and self.user_identity.account_id == self.recipient_account_id
+        )
+
+    @property
+    def calls(self) -> int:
+        """The number of calls that the record stands for."""
+        return 1 if self.additional_event_data is None else self.additional_event_data.count
 
     @property
     def write_time(self) -> datetime:

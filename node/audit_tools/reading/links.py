@@ -12,21 +12,34 @@ from datetime import date, datetime, timedelta
 from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.resources import owner_of
-from keycluster.cluster.schema.audit.iam_fields import GROUP, USER
-from keycluster.node.audit_tools.reading.events import KEY, Event
+from keycluster.cluster.schema.audit.iam_fields import ACCESS_KEY, GROUP, USER
+from keycluster.node.audit_tools.reading.events import KEY, Event, Identity
 from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_parts
 from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named, short_name
 from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 
 LINKING: Final = Query(
-    operation="sts:AssumeRole sts:GetSessionToken CreateAlias UpdateAlias DeleteAlias iam:UpdateUser iam:UpdateGroup",
+    operation="sts:AssumeRole sts:GetSessionToken CreateAlias UpdateAlias DeleteAlias iam:UpdateUser iam:UpdateGroup "
+    "iam:CreateAccessKey iam:CreateUser",
     succeeded=True,
 )
 LINK_BYTES: Final = 300
 """The memory that one link takes."""
 LISTED_MAX: Final = 5
 """The number of keys, accounts or renames that a note names."""
+UNKNOWN_CALLER_TEXT: Final = (
+    "No searched account is known to have this caller. If it is another account's, its calls are missing, because "
+    "their records here have no name or access key. Search for that account's id."
+)
+INACTIVE_KEY_TEXT: Final = (
+    "Attempts with an access key after its deactivation, deletion or expiry aren't attributed to it. They are only "
+    "counted, in the operators' trail."
+)
+OPERATORS_TEXT: Final = (
+    "An operator's changes to an access key, such as DeactivateAccessKey, are only in the operator's own trail, and "
+    "don't name the key's user."
+)
 
 
 class _Alias(NamedTuple):
@@ -47,6 +60,10 @@ class _Day:
     """The account of each session, by the access key ids of its parent and of itself."""
     aliases: set[_Alias] = field(default_factory=set)
     renames: set[_Rename] = field(default_factory=set)
+    role_sessions: dict[Identity, set[str]] = field(default_factory=dict)
+    """The access key ids of the role sessions that each user started."""
+    callers: set[str] = field(default_factory=set)
+    """The access key ids and `user/NAME`s that were created or renamed, or started a session, in lower case."""
     count: int = 0
 
 
@@ -57,14 +74,24 @@ class ExtendedQuery:
     omissions: list[str] = field(default_factory=list)
     """`notes` and `omissions` are those of `LookupEventsResponse`."""
 
+    is_caller_known: bool = False
+    """Whether the caller is known to belong to a searched account."""
+
     def check_reach(self, *, accounts: Collection[str], regions: Collection[str]) -> None:
-        """Reports a caller or key whose calls are in the trail of an account or region that isn't searched."""
+        """Reports a caller, resource or key whose records are in a trail that isn't searched, or don't name it."""
         caller = caller_named(self.query.caller) if self.query.caller else CallerFilter()
         if caller.principals and caller.account and caller.account not in accounts:
             self.omissions.append(
                 f"Calls by this principal are missing: only the trail of account {caller.account} has its name. Search "
                 "for that account's id, or for the principal's unique id."
             )
+        is_named = any(name.startswith(("user/", "assumed-role/")) for name in caller.principals)
+        if is_named and not caller.account and not self.is_caller_known:
+            self.omissions.append(UNKNOWN_CALLER_TEXT)
+        if caller.access_key_id.startswith(("akia", "asia")):
+            self.notes.append(INACTIVE_KEY_TEXT)
+        if self.query.resource and resource_named(self.query.resource).type in (USER, ACCESS_KEY):
+            self.notes.append(OPERATORS_TEXT)
         region = "".join(self.query.key.lower().split(":")[3:4]) if self.query.key.startswith("arn:") else ""
         if region and region not in regions:
             self.omissions.append(f"Calls with this key are missing: they are in the trail of region {region}.")
@@ -118,6 +145,9 @@ class Links:
             self._add_sessions(found, access_key_id, accounts)
         if not own_calls_only and (user := _user_of(query)):
             found.query = replace(found.query, caller_ids=self._renamed(found, user, "calls"))
+            self._report_role_sessions(found)
+        if query.caller:
+            found.is_caller_known = self._knows(caller_named(query.caller), accounts)
         if resource := _renamable_of(query):
             found.query = replace(found.query, resource_ids=self._renamed(found, resource, "changes"))
         if self.since > date.min:
@@ -126,6 +156,26 @@ class Links:
                 "An operator can search its files."
             )
         return found
+
+    def _knows(self, caller: CallerFilter, accounts: Collection[str]) -> bool:
+        names, key = {caller.identifier, *caller.principals}, caller.access_key_id.upper()
+        return any(
+            not names.isdisjoint(day.callers) or any(started.get(key) in accounts for started in day.sessions.values())
+            for day in self._days.values()
+        )
+
+    def _report_role_sessions(self, found: ExtendedQuery) -> None:
+        caller, sessions, keys = caller_named(found.query.caller), set[str](), set[str]()
+        for day in self._days.values():
+            for who, started in day.role_sessions.items():
+                if caller.matches(who) or who.unique_id in found.query.caller_ids:
+                    sessions |= started
+                    keys.add(who.access_key_id)
+        if missing := len(sessions - found.query.sessions):
+            found.omissions.append(
+                f"Calls in the role sessions that this user started are missing: {missing:,} sessions, at any time. "
+                f"Search for the access keys that started them: {_listed(sorted(keys))}."
+            )
 
     def _add_keys(self, found: ExtendedQuery, alias_key: str) -> None:
         text, name = found.query.key, _alias_of(found.query)
@@ -190,11 +240,17 @@ def _add_links(day: _Day, event: Event) -> None:
         if parent and child:
             account = owner_of(session.arn) if session else event.recipient_account_id
             day.sessions.setdefault(parent, {})[child] = account
+            day.callers.add(parent.lower())
+            if event.user_identity.type == "IAMUser" and event.event_name == "AssumeRole":
+                day.role_sessions.setdefault(event.user_identity, set()).add(child)
+    elif event.event_name == "CreateAccessKey":
+        day.callers.update(one.name.lower() for one in iam_resources(event) if one.type == ACCESS_KEY)
     elif asked is not None and asked.alias_name:
         day.aliases.update(
             _Alias(asked.alias_name.lower(), one.arn) for one in event.resources or () if one.type == KEY
         )
     elif asked is not None:
+        day.callers.update(f"user/{name.lower()}" for name in (asked.user_name, asked.new_user_name) if name)
         day.renames.update(_renames(event, USER, asked.user_name, asked.new_user_name))
         day.renames.update(_renames(event, GROUP, asked.group_name, asked.new_group_name))
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
@@ -288,18 +288,29 @@ class MatchedRecord(NamedTuple):
 
 
 def search(
-    files: Sequence[TrailFile], question: Query, *, newest_first: bool, reporter: Reporter
+    files: Sequence[TrailFile],
+    question: Query,
+    *,
+    newest_first: bool,
+    reporter: Reporter,
+    on_content: Callable[[TrailFile, bytes], object] = lambda _file, _content: None,
 ) -> Iterator[MatchedRecord]:
     """Yields the matching records in time order. `files` must be sorted as `list_files` sorts them.
 
     With `newest_first`, a record is yielded as soon as no remaining file can have a newer one. Otherwise a day's
-    records are buffered, because a file's name doesn't give the time of its oldest record.
+    records are buffered, because a file's name doesn't give the time of its oldest record. `on_content` gets the
+    JSON of each file or part that is read.
     """
+
+    def matching_in(file: TrailFile, content: bytes) -> list[MatchedRecord]:
+        on_content(file, content)
+        return matching_records(question, file, content)
+
     seen = SeenEvents()
     waiting: dict[int, list[MatchedRecord]] = {}
     """Buffered records, by minute since the epoch."""
     ordered = files[::-1] if newest_first else files
-    for file, matching in read_parts(ordered, partial(matching_records, question), reporter):
+    for file, matching in read_parts(ordered, matching_in, reporter):
         bound = _minute(file.newest if newest_first else file.oldest)
         settled = [minute for minute in waiting if (minute > bound if newest_first else minute < bound)]
         yield from _take(waiting, settled, newest_first=newest_first)

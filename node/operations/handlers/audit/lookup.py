@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.identities import load_role, load_user
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import trail
@@ -23,6 +25,7 @@ from keycluster.cluster.wire.errors import (
     InvalidMaxResultsException,
     InvalidNextTokenException,
     InvalidTimeRangeException,
+    OperationNotPermittedException,
 )
 from keycluster.node.audit.digests.cloudtrail_api import AwsEvent, AwsLookupEventsResponse
 from keycluster.node.audit.lookup_messages import Search, SearchPage, TrailRequest
@@ -50,6 +53,10 @@ ATTRIBUTE_KEYS: Final = (
 )
 AWS_FIELDS: Final = ("lookup_attributes", "start_time", "end_time", "event_category", "max_results", "next_token")
 TOKEN_CHARS_MAX: Final = 60_000
+DAMAGED_TEXT: Final = (
+    "A damaged audit file may have events for this page. `keycluster audit query` returns the other events, and an "
+    "operator finds the file with `keycluster audit verify`."
+)
 
 
 def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail.LookupEventsResponse:
@@ -63,7 +70,7 @@ def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail
         return event if event.alias or not event.key else replace(event, alias=aliases(event.key))
 
     callers = tuple(replace(group, latest=labelled(group.latest)) for group in page.callers)
-    return replace(page, events=tuple(map(labelled, page.events)), callers=callers)
+    return replace(page, events=tuple(map(labelled, page.events)), callers=callers, search_version=trail.SEARCH_VERSION)
 
 
 def _alias_of(call: Invocation, arn: str) -> str | None:
@@ -80,12 +87,27 @@ def _key_of_alias(call: Invocation, text: str) -> str:
     return aliased_key(call.node.view, region, account, text.removeprefix(alias_arn(region, account, "")))
 
 
+def _has_caller(call: Invocation, text: str) -> bool:
+    """Whether the account has this access key, user or role now."""
+    view, account = call.node.view, call.caller.account
+    kind, _, path = text.lower().partition("/")
+    name = path.partition("/")[0] if kind == "assumed-role" else text.rpartition("/")[2]
+    if not name.isascii():
+        return False
+    if not path and (key := load_access_key(view, text.upper())) is not None and key.account == account:
+        return True
+    is_user = (not path or kind == "user") and load_user(view, account, name) is not None
+    return is_user or (kind != "user" and load_role(view, account, name) is not None)
+
+
 def aws_lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> AwsLookupEventsResponse:
     """Handles the AWS API's request. Its response has no field for a warning, so a partial trail is an error."""
     call.authorise()
     request = trail.LookupEventsRequest(**{name: getattr(request, name) for name in AWS_FIELDS})
     _check(request, results_max=AWS_RESULTS_MAX, attributes_max=1)
     page = _page(call, request, needs_all_files=True)
+    if page.unreadable_files:  # A page opens only the files that can have events of its period.
+        raise OperationNotPermittedException(DAMAGED_TEXT)
     events = tuple(msgspec.convert(event, AwsEvent, from_attributes=True) for event in page.events)
     return AwsLookupEventsResponse(events=events, next_token=page.next_token)
 
@@ -121,7 +143,8 @@ def _page(call: Invocation, request: trail.LookupEventsRequest, *, needs_all_fil
     node, _, cursor = _position(call, listing, request.next_token).partition(" ")
     request = replace(request, next_token=None, max_results=request.max_results or RESULTS_DEFAULT)
     now, alias_key = call.node.now() / SECOND, _key_of_alias(call, request.key) if request.key else ""
-    search = Search(call.caller.account, request, cursor, node, needs_all_files, now, alias_key)
+    is_caller_known = _has_caller(call, request.principal) if request.principal else False
+    search = Search(call.caller.account, request, cursor, node, needs_all_files, now, alias_key, is_caller_known)
     page = read_trail(call, search, SearchPage)
     if not page.cursor:
         return page.response

@@ -68,7 +68,7 @@ def search(directory, summaries=None, **fields):
     [
         ({"principal": LEAKED}, [1, 2, 4], "included: 2", ""),
         ({"principal": LEAKED, "start_time": moment("2025-12-04").timestamp()}, [4], "included: 2", ""),
-        ({"principal": LEAKED, "own_calls_only": True}, [1], "", ""),
+        ({"principal": LEAKED, "own_calls_only": True}, [1], "deactivation", ""),
         ({"key": "alias/cards", "operation": "Decrypt"}, [4, 6], "has pointed to 2 keys", ""),
         ({"key": f"arn:aws:kms:us-east-1:{ACCOUNT}:alias/cards"}, [3, 4, 5, 6], "has pointed to 2 keys", ""),
         ({"key": f"arn:aws:kms:us-east-1:{OTHER}:alias/cards"}, [], "", "No record shows its key"),
@@ -120,3 +120,13 @@ def test_a_damaged_file_outside_the_period_is_reported(trail):
     min(trail.rglob("*.gz")).write_bytes(b"junk")
     days, _, omissions = search(trail, principal=LEAKED, start_time=moment("2025-12-04").timestamp())
     assert (days, "damaged files" in omissions) == ([], True)
+
+
+def test_a_repaired_file_is_read_again(trail):
+    links, file = LinkIndexes(), min(trail.rglob("*.gz"))
+    content = file.read_bytes()
+    file.write_bytes(b"junk")
+    for _ in range(2):
+        assert "damaged files are missing: 1 " in search(trail, links=links, principal=LEAKED)[2]
+    file.write_bytes(content)
+    assert search(trail, links=links, principal=LEAKED)[::2] == ([1, 2, 4], "")

@@ -1,0 +1,113 @@
+"""A search says what it left out, on files and at a node alike."""
+
+import json
+
+import pytest
+
+from keycluster.cli.main import main
+from keycluster.client.trail_search import by_caller
+from keycluster.node.audit_tools.lookup import pages
+from keycluster.node.audit_tools.lookup.summaries import Summaries
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from tests.support.node.audit_tools.lookup.searches import all_pages, summarised
+from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn, moment
+from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
+
+KEY, SPARE = (arn(f"{digit * 8}-12ab-34cd-56ef-1234567890ab") for digit in "12")
+ALICES, UNUSED, FOREIGN = (f"AKIA{letter * 16}" for letter in "ABC")
+ALICE = {"type": "IAMUser", "accountId": ACCOUNT, "accessKeyId": ALICES, "arn": f"arn:aws:iam::{ACCOUNT}:user/alice"}
+GUEST = {"type": "AWSAccount", "accountId": OTHER}
+OPTIONS = {"principal": "caller", "result": "error", "end_time": "until"}
+
+
+def counted(time, count, code, who, **fields):
+    return event(
+        time, "RefusedRequests", errorCode=code, userIdentity=who, additionalEventData={"count": count}, **fields
+    )
+
+
+@pytest.fixture
+def trail(tmp_path):
+    session = {"credentials": {"accessKeyId": f"ASIA{'D' * 16}"}}
+    write_files(
+        tmp_path,
+        event("2025-12-01", "iam:CreateAccessKey", responseElements={"accessKey": {"accessKeyId": UNUSED}}),
+        event("2025-12-01", "sts:AssumeRole", userIdentity=ALICE, responseElements=session),
+        event("2025-12-02", "DescribeKey", userIdentity=GUEST, resources=on_key(KEY), userAgent="keycluster-console"),
+        counted("2025-12-03T10:00:30", 30, "AccessDenied", GUEST, resources=on_key(KEY)),
+        counted("2025-12-04", 7, "ThrottlingException", {"type": "Unknown", "accountId": ACCOUNT}),
+    )
+    return tmp_path
+
+
+def query(capsys, *words):
+    assert main(["audit", "query", *map(str, words), "--json"]) == 0
+    return capsys.readouterr()
+
+
+@pytest.mark.parametrize(
+    ("fields", "text", "is_said"),
+    [
+        ({"principal": FOREIGN}, "that account's id", True),
+        ({"principal": "user/partner"}, "that account's id", True),
+        ({"principal": UNUSED}, "that account's id", False),
+        ({"principal": "root"}, "that account's id", False),
+        (
+            {"principal": "user/alice"},
+            f"missing: 1 sessions, at any time. Search for the access keys that started them: {ALICES}",
+            True,
+        ),
+        ({"principal": ALICES}, "role sessions", False),
+        ({"principal": ALICES}, "after its deactivation", True),
+        ({"principal": ALICES}, "up to 7.", True),
+        ({"resource": "user/alice"}, "DeactivateAccessKey", True),
+        ({"key": KEY, "operation": "Encrypt"}, "up to 37.", True),
+        ({"key": KEY}, "up to 7.", True),
+        ({"key": SPARE}, "up to 7.", True),
+        ({"operation": "Encrypt", "result": "AccessDenied"}, "up to 30.", True),
+        ({"operation": "Encrypt", "principal": OTHER}, "up to 30.", True),
+        ({"end_time": "2025-12-03T10:00:00"}, "up to 30.", True),
+        ({"end_time": "2025-12-03T09:00:00"}, "only counted", False),
+        ({}, "only counted", False),
+    ],
+)
+def test_omissions_and_notes(trail, capsys, monkeypatch, *, fields, text, is_said):
+    options = [f"--{OPTIONS.get(name, name)}={value}" for name, value in fields.items()]
+    assert (text in query(capsys, trail, *options).err) == is_said
+    monkeypatch.setattr(pages, "WORK_MIN", 0)
+    fields = {name: moment(value).timestamp() if name == "end_time" else value for name, value in fields.items()}
+    for summaries in (Summaries(), summarised(DirectorySource(trail))):
+        *_, last = all_pages(DirectorySource(trail), summaries, **fields)
+        assert (text in " ".join((*last.notes, *last.omissions))) == is_said
+
+
+def test_totals_add_up_counted_calls(trail, capsys):
+    totals = {
+        one["caller"]: (one["calls"], one["errors"]) for one in json.loads(query(capsys, trail, "--by-caller").out)
+    }
+    assert totals[OTHER] == (31, 30)
+    source = DirectorySource(trail)
+    for summaries in (Summaries(), summarised(source)):
+        groups = [one for page in all_pages(source, summaries, group_by_caller=True) for one in page.callers]
+        counts = [one for page in all_pages(source, summaries, interval_seconds=60) for one in page.counts]
+        for found in (by_caller(groups), counts):
+            assert (sum(one.events for one in found), sum(one.errors for one in found)) == (40, 37)
+
+
+def test_another_accounts_read_is_never_the_consoles(trail, capsys):
+    printed, said = query(capsys, trail, "--operation", "DescribeKey", "--hide-console-reads")
+    assert (len(printed.splitlines()), "claim to be the console's" in said) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("since", "until", "is_said"), [("11-01", "11-02", True), ("11-01", "12-09", True), ("12-08", "12-09", False)]
+)
+def test_files_say_where_the_trail_starts(trail, capsys, since, until, is_said):
+    said = query(capsys, trail, f"--since=2025-{since}", f"--until=2025-{until}").err
+    assert ("no records before 2025-12-01" in said) == is_said
+
+
+@pytest.mark.parametrize("option", ["--refused", "--error=AccessDenied"])
+def test_contradicting_results_keep_their_released_status(trail, capsys, option):
+    printed, said = query(capsys, trail, "--succeeded", option)
+    assert (printed, "has no error" in said) == ("", True)
