@@ -114,7 +114,7 @@ class Failed(Message, frozen=True):
     code: str
     message: str
     detail: str = ""
-    """For the node's log. Callers mustn't learn the store's location."""
+    """The cause, for the node's log. Callers mustn't learn the store's location."""
 
 
 Reply = Ready | SearchPage | Progress | ReportPart | Finished | Failed
