@@ -4,8 +4,9 @@ import argparse
 import codecs
 import getpass
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ import trio
 from keycluster.cli.common.files import open_source
 from keycluster.cli.common.hsm_approvals import collect_approvals
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
-from keycluster.cluster.environment import Disk, Environment
+from keycluster.cluster.environment import Disk, Environment, FolderInUse
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
@@ -28,6 +29,7 @@ from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntr
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.tenant import (
     CLIENTS_NAME,
+    OFFICER_NAME,
     KnownCluster,
     Tenant,
     TenantMissing,
@@ -42,6 +44,9 @@ from keycluster.node.hsm_link import LinkLost
 from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX, SealError, new_passphrase_seal
 from keycluster.node.system.environment import real_environment
 
+LOCK_NAME: Final = "officer.lock"
+LOCK_S_MAX: Final = 30.0
+LOCK_POLL_S: Final = 0.01
 EXPECTED: Final = (
     OfficerFailed,
     ApprovalFailed,
@@ -145,10 +150,29 @@ def report_outcome(output: Output, value: Mapping[str, Any], lines: Sequence[str
     return report_change(output, {**value, "Durable": outcome.is_durable}, lines, outcome.missing)
 
 
+@contextmanager
+def _locked(folder: Path, disk: Disk) -> Iterator[None]:
+    """Keeps other commands from writing to the tenant directory. Blocking. Raises `OSError`."""
+    until = time.monotonic() + LOCK_S_MAX
+    while True:
+        try:
+            unlock = disk.lock(folder / LOCK_NAME)
+            break
+        except FolderInUse as error:
+            if time.monotonic() >= until:
+                raise TimeoutError(str(error)) from None
+            time.sleep(LOCK_POLL_S)
+    try:
+        yield
+    finally:
+        unlock()
+
+
 def note_in_journal(tenant: Path, entry: JournalEntry, environment: Environment) -> None:
     """Only warns if it fails, because the command has taken effect."""
     try:
-        append_entry(tenant, entry, disk=environment.disk)
+        with _locked(tenant, environment.disk):
+            append_entry(tenant, entry, disk=environment.disk)
     except OSError as error:
         warn(f"the journal in {tenant} can't be updated, so a restore won't know of this command: {reason(error)}")
 
@@ -174,6 +198,7 @@ class OfficerSession:
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
         self._passphrase = self._next_passphrase = passphrases[0]
         try:
+            self._sealed = self._environment.disk.read(self._folder / OFFICER_NAME)
             self.tenant = unlock_tenant(self._folder, passphrases, disk=self._environment.disk)
         except TenantMissing as error:
             raise CommandFailed(str(error)) from None
@@ -199,7 +224,8 @@ class OfficerSession:
                 known.unconfirmed = tuple(officer.unconfirmed.values())
                 try:
                     if known != before:
-                        write_known(self._folder, known, disk=disk)
+                        with _locked(self._folder, disk):
+                            write_known(self._folder, known, disk=disk)
                 except OSError as error:  # Only warn: the command's result may hold a secret and must not be lost.
                     warn(f"the list of members in {self._folder} can't be updated: {reason(error)}")
 
@@ -214,10 +240,13 @@ class OfficerSession:
         self._next_passphrase = passphrase
 
     def save(self, tenant: Tenant) -> None:
-        environment = self._environment
-        update_tenant(
-            self._folder, tenant, self._passphrase.encode(), disk=environment.disk, entropy=environment.entropy
-        )
+        """Raises `OfficerFailed` rather than overwrite the CA of a rotation that another command has begun."""
+        environment, disk, path = self._environment, self._environment.disk, self._folder / OFFICER_NAME
+        with _locked(self._folder, disk):
+            if disk.read(path) != self._sealed:
+                raise OfficerFailed(f"another command has changed {path}: run this one again once that has ended")
+            update_tenant(self._folder, tenant, self._passphrase.encode(), disk=disk, entropy=environment.entropy)
+            self._sealed = disk.read(path)
         if tenant.ca != self.tenant.ca:
             entry = JournalEntry(environment.clock.wall() // SECOND, Event.ROTATED, tenant.chain.id.hex())
             note_in_journal(self._folder, entry, environment)

@@ -12,6 +12,7 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupBegun, BackupPart, BeginBackup, ReadBackup
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
+from keycluster.node.hsm.membership import ACCESS_KINDS
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     Officer,
@@ -64,7 +65,9 @@ async def fetch_backup(
     `HsmRefusal` or `LinkLost`.
     """
     responses = await officer.ask_living(_all_records)
-    wanted = _merged(responses.received.values())
+    wanted = _merged(replica.facts.values() for replica in responses.received.values())
+    rules = [record for record in wanted.facts.values() if record.kind in ACCESS_KINDS]
+    is_agreed = not responses.missing and not any(any(map(each.lacks, rules)) for each in responses.received.values())
     if stored_recovery_key(wanted.get) is None:
         raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
     async with officer.any_link() as link:
@@ -72,7 +75,7 @@ async def fetch_backup(
             node = (await read_status(link)).node
             raise OfficerFailed(f"{node} lacks records of other members ({summary(lacking)}): no backup was written")
         begun = await link.ask(BeginBackup(), BackupBegun, deadline=trio.current_time() + WRAP_S_MAX)
-        on_snapshot(Event.PARTIAL_BACKUP if responses.missing else Event.BACKUP, begun.backup_id)
+        on_snapshot(Event.BACKUP if is_agreed else Event.PARTIAL_BACKUP, begun.backup_id)
         parts, request = [], ReadBackup(begun.backup_id)
         while part := (await link.ask(request, BackupPart, deadline=trio.current_time() + PART_S_MAX)).content:
             parts.append(part)
@@ -80,10 +83,10 @@ async def fetch_backup(
     return FetchedBackup(b"".join(parts), responses.missing, tuple(set_aside))
 
 
-async def _all_records(link: HsmLink) -> Iterable[Fact]:
+async def _all_records(link: HsmLink) -> MemberRecords:
     replica = MemberRecords()
     await replica.read(link)
-    return replica.facts.values()
+    return replica
 
 
 def _merged(replicas: Iterable[Iterable[Fact]]) -> MemberRecords:

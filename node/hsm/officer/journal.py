@@ -28,7 +28,7 @@ JOURNAL_NAME: Final = "journal.jsonl"
 class Event(StrEnum):
     BACKUP = "backup"
     PARTIAL_BACKUP = "partial-backup"
-    """A backup for which a member didn't respond. That member may have the only remaining copy of a revocation."""
+    """A backup at which a member didn't respond, or lacked a revocation. This backup or a later one may lack it too."""
     USER_RESET = "user-reset"
     USER_DELETED = "user-deleted"
     CRYPTO_USER_RESET = "crypto-user-reset"
@@ -113,7 +113,7 @@ def quorums_in(entries: Sequence[JournalEntry]) -> list[hsm_custody.Quorum]:
 
 
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
-    """Blocking. Raises `OSError`."""
+    """Blocking. The caller must lock the tenant directory. Raises `OSError`."""
     path = tenant / JOURNAL_NAME
     known = disk.read(path) or b""
     disk.replace(path, b"\n".join([*known.splitlines(), msgspec.json.encode(entry), b""]))
@@ -134,7 +134,7 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
     """Returns the entries that a backup may lack. Times are compared only if the backup itself has no entry.
 
-    A partial backup may lack everything since the last one for which all members responded.
+    A partial backup may lack everything since the last one at which all members responded and agreed.
     """
     start = 0
     for place, entry in enumerate(entries):

@@ -82,7 +82,9 @@ class RestorePlan:
             return [entry.subject for entry in entries[start:] if entry.event is Event.RECOVERY_KEY_SET]
 
         later, every = keys_in(self.later), keys_in(self.journal)
-        is_replaced = (own not in later and bool(later)) or own in every[:-1] or own in later[:-1]
+        # A rotation's own recovery key has no entry, but precedes all that are set afterwards.
+        newer = every if any((entry.event, entry.subject) == rotated for entry in self.journal) else later
+        is_replaced = (own not in newer and bool(newer)) or own in every[:-1] or own in later[:-1]
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
     def quorum(self) -> Quorum:

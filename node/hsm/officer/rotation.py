@@ -42,6 +42,7 @@ from keycluster.node.hsm.officer.client import (
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
+from keycluster.node.hsm.state.replicated_state import AWAITED_S
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT
 from keycluster.node.hsm.tenant import CA_PATH_LENGTH, ProposedRotation, Tenant, certify
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost
@@ -104,6 +105,11 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
     kept = [member for member in officer.members if member.node not in remove]
     healthy = {node for node, status in statuses.items() if status.trouble in ("", SET_ASIDE_TEXT)}
     serving = [member for member in kept if member.node in healthy]
+    if not serving and (unconfirmed := sorted(healthy & officer.unconfirmed.keys())):
+        raise OfficerFailed(
+            f"only {', '.join(unconfirmed)} is serving, and a rotation removes it, because you have removed it before: "
+            "first add a member with `keycluster hsm join`"
+        )
     if not serving:
         raise OfficerFailed("no member that would remain is serving: see `keycluster hsm status`")
     serving.sort(key=lambda member: len(unreached_by(statuses[member.node])))
@@ -280,12 +286,14 @@ async def continue_rotation(
             reasons[member.node] = await _continue_at(officer, member, states.received[member.node], environment)
     waiting = {node: reasons[node] or "it doesn't use the new masking keys yet" for node in behind} | states.missing
     waiting_azs = {member.node: member.az for member in officer.members if member.node in waiting}
-    return RotationProgress(
-        present.isdisjoint(waiting) and not absence_obstacle(waiting_azs),
-        dict(sorted(waiting.items())),
-        {node: state for node, state in states.received.items() if state.set_aside},
-        tuple(node for node in tenant.chain.rotations[-1].present if node not in living),
-    )
+    is_complete = present.isdisjoint(waiting) and not absence_obstacle(waiting_azs)
+    removed = tuple(node for node in tenant.chain.rotations[-1].present if node not in living)
+    if is_complete and tenant.is_rotating and removed and waiting:
+        # An earlier run may have told them to keep the updates of the removed members, which the retired CA can cause.
+        progress(f"waiting {AWAITED_S:.0f} s, until {', '.join(waiting)} can no longer trust {', '.join(removed)}")
+        await trio.sleep(AWAITED_S)
+    set_aside = {node: state for node, state in states.received.items() if state.set_aside}
+    return RotationProgress(is_complete, dict(sorted(waiting.items())), set_aside, removed)
 
 
 async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:

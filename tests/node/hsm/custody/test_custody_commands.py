@@ -3,18 +3,23 @@
 import json
 import re
 import shutil
+from argparse import Namespace
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
+from keycluster.cli.common.hsm_tenant import OfficerSession, note_in_journal
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.main import main
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
-from keycluster.node.hsm.officer.journal import append_entry, entry_for
+from keycluster.node.hsm.officer import OfficerFailed
+from keycluster.node.hsm.officer.journal import Event, JournalEntry, append_entry, entry_for, read_journal
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
+from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG
@@ -68,6 +73,24 @@ def create_tenant_directory(cluster, name="tenant", tenant=None):
     disk, path, tenant = cluster.environment.disk, Path(name).absolute(), tenant or cluster.tenant
     write_tenant(path, tenant, b"a long passphrase", disk=disk, entropy=cluster.environment.entropy)
     write_known(path, KnownCluster(tenant.cluster_id, tuple(cluster.members)), disk=disk)
+
+
+def test_parallel_commands_lose_no_journal_entry(tmp_path):
+    environment, entries = real_environment(), [JournalEntry(0, Event.USER_DELETED, f"u{n}") for n in range(40)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda entry: note_in_journal(tmp_path, entry, environment), entries))
+    assert {*read_journal(tmp_path, disk=environment.disk)} == {*entries}
+
+
+async def test_a_command_does_not_overwrite_the_ca_of_a_rotation_that_began_meanwhile(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members", azs=("a",)) as cluster:
+        create_tenant_directory(cluster)
+    options = Namespace(tenant=Path("tenant"), passphrase_file=Path("passphrase"))
+    first, second = OfficerSession(options), OfficerSession(options)
+    first.save(replace(first.tenant, is_rotating=True))
+    with pytest.raises(OfficerFailed, match="another command has changed"):
+        second.save(second.tenant)
+    assert OfficerSession(options).tenant.is_rotating
 
 
 async def test_backup_and_restore(tmp_path, hsm):

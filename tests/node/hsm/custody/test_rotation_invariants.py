@@ -209,6 +209,29 @@ async def test_the_officer_lets_an_absent_member_pass_an_incomplete_rotation_on(
         await hsm.until(lambda: all(LATER in node.sharing.keys for node in hsm.running.values()))
 
 
+async def test_the_rotation_is_not_complete_while_a_member_awaits_a_removed_one(tmp_path, monkeypatch):
+    for module in ("state.replicated_state", "officer.rotation"):
+        monkeypatch.setattr(f"keycluster.node.hsm.{module}.AWAITED_S", 8.0)
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        retired = hsm.tenant.chain.id
+        await hsm.stop(2)
+        await hsm.until(lambda: "hsm-c" not in hsm.running[0].others.reached)
+        await begin_at_a_member_that_is_cut_off(hsm)
+        hsm.cuts[:] = [{"hsm-a", "hsm-b"}, {"hsm-b", "hsm-c"}]
+        await hsm.start(2)
+        absent = hsm.running[2].sharing
+        await hsm.until(lambda: absent.chain.generation == 1 and hsm.running[2].others.has_caught_up)
+        await hsm.stop(1)
+        await hsm.cut(0, 2)
+        officer = hsm.officer
+        assert not (await continue_rotation(officer, environment=hsm.environment)).is_complete
+        assert absent.may_keep_updates("hsm-b", retired)
+        await hsm.stop(2)
+        await officer.remove("hsm-b", force=True)
+        assert (await continue_rotation(officer, environment=hsm.environment)).is_complete
+        assert not absent.may_keep_updates("hsm-b", retired)
+
+
 async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):
     async with hsm_cluster(tmp_path, azs="abcd") as hsm:
         await set_a_key_aside(hsm)

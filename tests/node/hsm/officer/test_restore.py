@@ -46,6 +46,7 @@ from tests.support.node.hsm.custody import (
     set_recovery_key,
 )
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, named
+from tests.support.node.hsm.rotations import partition
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
@@ -211,6 +212,16 @@ async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated
         assert report.revoked == (["certificate bb is revoked"] if is_repeated else [])
 
 
+async def test_a_backup_is_no_starting_point_while_a_member_lacks_a_revocation(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        await set_recovery_key(hsm.officer, hsm)
+        await partition(hsm, [0, 1], [2])
+        await send(hsm.officer, DeleteUser("kmsuser"))
+        events = []
+        await fetch_backup(hsm.officer, on_snapshot=lambda event, _id: events.append(event))
+        assert events == [Event.PARTIAL_BACKUP]
+
+
 def test_the_journal_orders_by_position_and_otherwise_by_time():
     before, after = JournalEntry(9, Event.USER_DELETED, "a"), JournalEntry(1, Event.USER_DELETED, "b")
     entries = [before, JournalEntry(2, Event.BACKUP, "01"), after]
@@ -232,4 +243,6 @@ async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(
     assert RestorePlan(backup, later=[other], journal=[other]).retires_recovery_key
     rotated = [other, JournalEntry(0, Event.ROTATED, backup.secrets.tenant.chain.id.hex())]
     assert not RestorePlan(backup, later=rotated, journal=rotated).retires_recovery_key
+    assert RestorePlan(backup, journal=[*rotated, other]).retires_recovery_key
+    assert not RestorePlan(backup, journal=[*rotated, other, own]).retires_recovery_key
     assert not RestorePlan(backup, journal=[other]).retires_recovery_key  # Another directory has set its key.
