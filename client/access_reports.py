@@ -18,8 +18,8 @@ from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.shape import Shape
 
 NOT_COVERED: Final = (
-    "sessions that began under an earlier trust policy, whoever another account lets assume its roles, operators, and "
-    "changes to a key's tags or aliases that would meet a condition"
+    "sessions that began under an earlier trust policy, whoever another account lets assume its roles, the users in a "
+    "service's own account, operators, and changes to a key's tags or aliases that would meet a condition"
 )
 """The ways to a key that no report can list."""
 _RANKS: Final = {DENIED: 0, CONDITIONAL: 1, ALLOWED: 2}
@@ -100,11 +100,12 @@ def selector(text: str, *, own_account: str) -> Callable[[str], bool]:
     """Returns a test for the entries whose ARN contains `text`, and for those that may stand for such a principal."""
     text = text.lower()
     role = text.partition("assumed-role/")[2].partition("/")[0]
+    sessions = f":assumed-role/{text.rpartition('/')[2]}/" if "role/" in text and not role else text
 
     def is_selected(entry: str) -> bool:
         is_its_account = entry.endswith(":root") and account_of(entry) in text and account_of(entry) != own_account
         is_its_role = ":role/" in entry and entry.lower().endswith(f"/{role}")
-        return text in entry.lower() or entry == "*" or is_its_account or is_its_role
+        return text in entry.lower() or sessions in entry.lower() or entry == "*" or is_its_account or is_its_role
 
     return is_selected
 

@@ -26,7 +26,9 @@ _OPENINGS: Final = {
 }
 """The operators that can restrict a claim. Each finds the first part of a value that the caller may choose."""
 _IN_EVERY_TOKEN: Final = frozenset({"oidc:aud", "oidc:exp", "oidc:iss", "oidc:sub"})
-_OF_NO_SUBJECT: Final = frozenset({"oidc:aud", "oidc:azp", "oidc:exp", "oidc:iat", "oidc:iss", "oidc:nbf", "oidc:oaud"})
+CLAIMS_OF_NO_SUBJECT: Final = frozenset(
+    {"oidc:aud", "oidc:azp", "oidc:exp", "oidc:iat", "oidc:iss", "oidc:nbf", "oidc:oaud"}
+)
 _SPELLED_OUT: Final = {"oidc:audience": "aud", "oidc:issuer": "iss", "oidc:subject": "sub"}
 _OF_SIGNED_REQUESTS: Final = frozenset(
     {
@@ -95,7 +97,7 @@ def _optional_claims(statement: Statement) -> Iterator[str]:
     issuers = _issuers(statement) if statement.admits_tokens else []
     claims = [one for one in statement.conditions if _is_claim(one) and one.part in issuers]
     required = {(one.part, one.key.name) for one in claims if one.operator == "Null" and _needs_claim(one)}
-    tested = [one for one in claims if one.operator != "Null" and one.key.name not in _OF_NO_SUBJECT]
+    tested = [one for one in claims if one.operator != "Null" and one.key.name not in CLAIMS_OF_NO_SUBJECT]
     for name in issuers:
         # A token lacks all claims of other issuers, so a test that needs one keeps this issuer's tokens out.
         if not tested or _tenant_claims(name) or any(one.part != name and _needs_claim(one) for one in claims):

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from keycluster.client.access_paths import OUTSIDE
+from keycluster.cluster.policies.principals import EVERYBODY
 from keycluster.cluster.wire.access import ALLOWED, AccessDecision
 from keycluster.review.permissions import Permissions
 from keycluster.review.principals import Parties
@@ -36,6 +37,9 @@ class RoleChains:
                     if decision.access == ALLOWED:
                         self._certain[caller].add(identity)
         for identity, party in parties.by_identity.items():
+            if party.type in ("external", "account"):  # A trust policy may name it only by its account, or as `*`.
+                for wider in {party.subject.principal.account, EVERYBODY} - {identity}:
+                    self._possible[identity] |= self._possible.get(wider, set())
             if outside and party.type not in OUTSIDE and parties.may_leave(party):
                 self._possible[identity] |= outside
 

@@ -4,7 +4,13 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from keycluster.cluster.authorisation.analysis.bounds import ANY_REQUEST, LoadedPrincipal, PrincipalAnalysis, Work
-from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, Candidate, foreign_candidate, named_in
+from keycluster.cluster.authorisation.analysis.candidates import (
+    ANY_SESSION,
+    UNKNOWN_ACCOUNT,
+    Candidate,
+    foreign_candidate,
+    named_in,
+)
 from keycluster.cluster.authorisation.analysis.identities import AnyIdentityAnalysis, RoleAnalysis, trusts_unnamed
 from keycluster.cluster.authorisation.principal_policies import IdentityPolicies
 from keycluster.cluster.authorisation.principals import Subject
@@ -127,7 +133,7 @@ class Parties:
         if ":oidc-provider/" in arn:
             self._add(identity, Candidate(arn, "provider", web_identity(arn)))
         elif not arn.startswith("arn:") and arn != EVERYBODY:
-            principal = as_service(root("service", self.partition), arn)
+            principal = as_service(root(UNKNOWN_ACCOUNT, self.partition), arn)
             self._add(identity, Candidate(arn, "service principal", principal))
         elif unique_id in self._details:
             self._add(identity, self._own(self._details[unique_id], session_name))

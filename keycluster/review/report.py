@@ -1,5 +1,6 @@
 """Derives an access review's findings from a snapshot."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
@@ -10,7 +11,7 @@ from keycluster.client.access_paths import OUTSIDE
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Policy
 from keycluster.cluster.policies.conditions import WrittenCondition
-from keycluster.cluster.policies.trust import trust_problem
+from keycluster.cluster.policies.trust import CLAIMS_OF_NO_SUBJECT, trust_problem
 from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.wire.access import AccessDecision, IdentityDetails
 from keycluster.review.findings import (
@@ -119,8 +120,9 @@ def _admits_every_token(policy: Policy, provider: str) -> bool:
     """Whether an Allow for the provider tests no claim that tells its subjects apart."""
 
     def restricts(condition: WrittenCondition) -> bool:
-        is_claim = condition.key.name.startswith("oidc:") and condition.key.name != "oidc:aud"
-        is_wildcard = "Like" in condition.operator and any(not value.strip("*") for value in condition.values)
+        is_claim = condition.key.name.startswith("oidc:") and condition.key.name not in CLAIMS_OF_NO_SUBJECT
+        fixed = (re.sub(r"\$\{[^}]*\}", "", value) for value in condition.values)
+        is_wildcard = any(not value.strip("*?" if "Like" in condition.operator else "") for value in fixed)
         return is_claim and not is_wildcard and "Not" not in condition.operator and condition.operator != "Null"
 
     allows = (one for one in policy.document.statements if one.admits_tokens and provider in one.named.providers)

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 
 from keycluster.client.access_reports import current_exposures, direction, key_access, policy_preview, policy_risks
+from keycluster.cluster.authorisation.analysis.candidates import UNKNOWN_ACCOUNT
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.full import FULL
@@ -162,6 +163,27 @@ def test_the_preview_lists_a_role_whose_sessions_policies_stop_or_begin_to_count
     for old, new, expected in ((named, everybody, "gains"), (everybody, named, "loses")):
         [row] = client.run(policy_preview, region.key(ADMIN, old), policy(ADMIN, new)).changes
         assert (row.principal, direction(row.access[0])) == (role, expected)
+
+
+def test_a_wider_statement_that_subjects_sessions_to_their_own_policies_is_no_pure_gain(region):
+    role, client = region.identities.create_role("app"), RegionClient(region)
+    only_role = {"StringEquals": {"aws:PrincipalArn": role, "aws:PrincipalAccount": ACCOUNT}}
+    key = region.key(ADMIN, allow("kms:Decrypt", "*", Condition=only_role | OFFICE))
+    for new, expected in ((role, "changes"), ("*", "gains")):
+        preview = client.run(policy_preview, key, policy(ADMIN, allow("kms:Decrypt", new, Condition=only_role)))
+        assert [direction(row.access[0]) for row in preview.changes if row.principal == role] == [expected]
+
+
+def test_no_value_in_a_condition_hides_public_access(region):
+    others = {"StringNotEquals": {"aws:PrincipalAccount": [UNKNOWN_ACCOUNT, ACCOUNT]}}
+    report = RegionClient(region).run(key_access, region.key(ADMIN, allow("kms:Decrypt", "*", Condition=others)))
+    assert "*" in decrypting(report.principals)
+
+
+def test_a_filter_for_a_role_keeps_its_named_sessions(region):
+    role, session = region.identities.create_role("shop"), f"arn:aws:sts::{ACCOUNT}:assumed-role/shop/night"
+    key = region.key(ADMIN, allow("kms:Decrypt", session))
+    assert decrypting(RegionClient(region).run(key_access, key, principal_filter=role).principals) == {session}
 
 
 def test_a_filter_keeps_the_entries_that_stand_for_the_principal(region):

@@ -99,13 +99,15 @@ def test_it_finds_public_and_shared_keys_and_open_roles(region):
     trusts = {"all": trust_policy({"AWS": "*"}), "tokens": any_token, "pod": web_trust_policy()}
     trusts |= {"partner": trust_policy({"AWS": OTHER_ROOT}), "own": trust_policy({"AWS": ROOT})}
     trusts["subjects"] = web_trust_policy("*").replace("StringEquals", "StringLike")
+    trusts["characters"] = web_trust_policy("?*").replace("StringEquals", "StringLike")
+    trusts["service"] = trust_policy({"Service": "objects.amazonaws.com"}, **{"aws:PrincipalAccount": OTHER_ACCOUNT})
     roles = {name: region.identities.create_role(name, trust_policy=text) for name, text in trusts.items()}
     region.change(PutRolePolicy("partner", "own", policy(allow("kms:Decrypt", Resource=[through_role, private]))))
     review = review_of(region)
     assert subjects(review, "public-key") == {public}
     assert subjects(review, "shared-key") == {granted, through_role}
-    assert subjects(review, "open-trust") == {roles["all"], roles["tokens"], roles["subjects"]}
-    assert subjects(review, "outside-trust") == {roles["pod"], roles["partner"]}
+    assert subjects(review, "open-trust") == {roles["all"], roles["tokens"], roles["subjects"], roles["characters"]}
+    assert subjects(review, "outside-trust") == {roles["pod"], roles["partner"], roles["service"]}
 
 
 def test_an_outsider_has_the_keys_of_its_account_and_the_public_ones(region):
@@ -114,6 +116,14 @@ def test_an_outsider_has_the_keys_of_its_account_and_the_public_ones(region):
     review = review_of(region)
     assert {each.principal: each.count for each in review.principals} == {bob: 3, OTHER_ROOT: 2, "*": 1, ROOT: 3}
     assert (subjects(review, "shared-key"), subjects(review, "public-key")) == ({*shared}, {public})
+
+
+def test_an_outsider_has_the_keys_of_roles_that_trust_its_account(region):
+    bob = region.user("bob", account=OTHER_ACCOUNT).principal
+    region.key(AUDITED, allow("kms:Encrypt", bob))
+    region.identities.create_role("partner", trust_policy=trust_policy({"AWS": OTHER_ROOT}))
+    region.change(PutRolePolicy("partner", "own", policy(allow("kms:Decrypt", Resource=region.key()))))
+    assert {each.principal: each.count for each in review_of(region).principals}[bob] == 2
 
 
 @pytest.mark.parametrize("action", ["iam:ListAccessKeys", "iam:GetAccessKeyLastUsed", "kms:ListKeyRotations"])

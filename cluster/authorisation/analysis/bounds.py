@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, Candidate
+from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, UNKNOWN_ACCOUNT, Candidate
 from keycluster.cluster.authorisation.analysis.grant_bounds import NO_GRANTS, GrantBounds
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.principals import Subject
@@ -335,18 +335,22 @@ class PrincipalAnalysis:
         """Returns the decisions in `after`, a result of `under`, and here, and whether they are certain to agree."""
         will, was = after.decision(action), self.decision(action)
         is_session = self._subject.principal.type == "AssumedRole"
-        if will.access != was.access or was.access == DENIED or (was.access == ALLOWED and not is_session):
+        is_widened = is_session and (was.access, will.access) == (CONDITIONAL, ALLOWED)
+        is_plain = will.access != was.access or was.access == DENIED or (was.access == ALLOWED and not is_session)
+        if is_plain and not is_widened:
             return will, was, will.access == was.access
         try:
             new, old = after._open_statements(action), self._open_statements(action)
         except OverBudget:
             return will, was, False
-        if was.access == CONDITIONAL:
+        if will.access == CONDITIONAL:
             return will, was, new == old
         # Only a statement that names everybody or the session itself allows more than a session's own policies do.
         direct = {EVERYBODY, self._subject.principal.user_id}
         new, old = ({one for one in each if one.allows and one.names & direct} for each in (new, old))
         limited = partial(replace, access=CONDITIONAL, conditions=(_SESSION_POLICY,))
+        if is_widened:
+            return limited(will) if old - new and all(one.tests for one in new) else will, was, False
         return limited(will) if old - new else will, limited(was) if new - old else was, new == old
 
     def _open_statements(self, action: str) -> set[_OpenStatement]:
@@ -489,13 +493,26 @@ class PrincipalAnalysis:
                 place
                 for place, test in enumerate(tests)
                 if (self._on.is_any and isinstance(test, Resources))
-                or any(self._is_open(key, operator, action) for key, operator in keys_tested(test))
+                or any(
+                    self._is_account_open(deferred, place, operator)
+                    if key.name in _OF_ACCOUNT
+                    else self._is_open(key, action)
+                    for key, operator in keys_tested(test)
+                )
             )
         return self._open[at]
 
-    def _is_open(self, key: ConditionKey, operator: Operator | None, action: str) -> bool:
-        if key.name in _OF_ACCOUNT:  # Accounts that a condition lists are candidates of their own (`named_in`).
-            return self._candidate.type == "anyone" and not any(operator is exact for exact in _EXACT)
+    def _is_account_open(self, deferred: _Deferred, place: int, operator: Operator | None) -> bool:
+        """Whether a test of the caller's account is open. No outcome may depend on the text of `UNKNOWN_ACCOUNT`."""
+        if self._subject.principal.account != UNKNOWN_ACCOUNT:
+            return False
+        if self._candidate.type != "anyone" or not any(operator is exact for exact in _EXACT):
+            return True
+        values = self._all_written_tests(deferred)[place][1]
+        # Accounts that a condition lists are candidates of their own (`named_in`), so `*` is none of them.
+        return not all(str(value).isdigit() for value in (values if isinstance(values, list) else [values]))
+
+    def _is_open(self, key: ConditionKey, action: str) -> bool:
         is_of_request = action in key.actions and key.source is not Source.FIXED  # `_keys_of` lacks tokens' claims.
         return key.name not in self._known.names and (key.name in self._open_keys or is_of_request)
 

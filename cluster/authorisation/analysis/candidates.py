@@ -36,6 +36,8 @@ from keycluster.cluster.schema.keys.grants import grant_id_in, load_grant
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.types import AccountId, KeyId
 
+UNKNOWN_ACCOUNT: Final = "unknown"
+"""The account of the entry for everybody, and of a service whose account isn't known."""
 ANY_SESSION: Final = "*"
 """The name of the session that stands for a role. It is no valid name, so no statement or grant names it."""
 _BATCH: Final = 16
@@ -203,7 +205,7 @@ class Candidates:
 def foreign_candidate(arn: str, identity: str, partition: str) -> Candidate:
     """Returns another account's principal. `identity` has the form of `Principal.itself`."""
     if identity == EVERYBODY:
-        return Candidate(EVERYBODY, "anyone", root("unlisted", partition))
+        return Candidate(EVERYBODY, "anyone", root(UNKNOWN_ACCOUNT, partition))
     account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
     if identity == account:
         return Candidate(arn, "account", root(account, partition))
