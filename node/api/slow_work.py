@@ -32,10 +32,11 @@ LINE_MAX: Final = {
     Cost.HSM_HEALTH: 4,
     Cost.POLICIES: 512,
     Cost.ANALYSIS: 32,
+    Cost.OWN_PERMISSIONS: 8,
 }
 """Maximum queue length per account and thread. With RSA-4096 this is about five seconds: work that waited longer would
 finish after its caller has given up."""
-HOLDING_THE_GIL: Final = (Cost.POLICIES, Cost.ANALYSIS)
+HOLDING_THE_GIL: Final = (Cost.POLICIES, Cost.ANALYSIS, Cost.OWN_PERMISSIONS)
 """These jobs slow down the event loop while they run. So they share one thread, which rests half of the time."""
 REST_SECONDS_MAX: Final = 0.1
 

@@ -33,6 +33,8 @@ class Cost(Enum):
     """Compiles the policies of a caller or a key, which holds the GIL."""
     ANALYSIS = "analysis"
     """Compiles further policies, or evaluates many. Its queue is short, because waiting requests hold their inputs."""
+    OWN_PERMISSIONS = "own permissions"
+    """Evaluates the caller's own policies. That needs no permission, so it must not fill the queue of `ANALYSIS`."""
 
 
 class NotComputedYet(Exception):
@@ -69,14 +71,14 @@ def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T
     return result_of(call, name, cost, lambda helpers: helpers.compute(work))
 
 
-def load_then_analyse(call: Invocation, load: Callable[[], Callable[[], T]]) -> T:
+def load_then_analyse(call: Invocation, load: Callable[[], Callable[[], T]], cost: Cost = Cost.ANALYSIS) -> T:
     """Runs `load` on the event loop, and the job that it returns in a thread. A request can have one such analysis.
 
     The result describes the state that `load` saw. The job must neither read the state nor raise KmsError.
     """
     if call.computed is not None and load_then_analyse in call.computed:
         return cast(T, call.computed[load_then_analyse])
-    return in_thread(call, load_then_analyse, Cost.ANALYSIS, load())
+    return in_thread(call, load_then_analyse, cost, load())
 
 
 def authorised_once(call: Invocation, resource: object, authorise: Callable[[], T]) -> T:

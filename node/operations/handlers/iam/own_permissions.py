@@ -9,7 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
+from keycluster.cluster.authorisation.grants import grantee_names
 from keycluster.cluster.authorisation.request_context import values_of_key
+from keycluster.cluster.authorisation.resolve import resolve
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import (
     SimulatedAction,
@@ -18,14 +21,18 @@ from keycluster.cluster.authorisation.simulated_request import (
     SimulationResult,
 )
 from keycluster.cluster.policies import Reason
+from keycluster.cluster.schema.keys.grants import OPERATIONS, load_grantee, operation_names
 from keycluster.cluster.wire.access import GetCallerPermissionsRequest, GetCallerPermissionsResponse
 from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 from keycluster.node.operations.framework.invocation import Handler, Invocation
-from keycluster.node.operations.framework.slow import load_then_analyse
+from keycluster.node.operations.framework.slow import Cost, load_then_analyse
 from keycluster.node.operations.handlers.iam.simulation import iam_target
 
 STEPS_MAX: Final = 5_000_000
 """Once the policies have cost this much, the remaining actions aren't decided, and so aren't reported as denied."""
+_SERVICES: Final = ("kms:", "iam:")
+"""Other actions aren't decided: the result for `sts:AssumeRole` would reveal which roles exist."""
+_GRANTABLE: Final = frozenset(f"kms:{name}" for name in OPERATIONS)
 _GLOBAL_PARAMETERS: Final = ("aws:RequestTag", "aws:TagKeys")
 """The other `aws:` condition keys describe the caller, the resource or the time."""
 
@@ -35,8 +42,8 @@ def get_caller_permissions(call: Invocation, request: GetCallerPermissionsReques
     if resource.startswith("arn:") and resource.split(":")[4:5] != [call.caller.account]:
         raise ValidationException("The resource must be in the caller's account")
     call.node.authoriser.precompile(call.caller)
-    actions = tuple(dict.fromkeys(request.action_names))
-    return load_then_analyse(call, partial(_load, call, actions, resource))
+    actions = tuple(dict.fromkeys(action for action in request.action_names if action.startswith(_SERVICES)))
+    return load_then_analyse(call, partial(_load, call, actions, resource), Cost.OWN_PERMISSIONS)
 
 
 def _load(call: Invocation, actions: tuple[str, ...], resource: str) -> Callable[[], GetCallerPermissionsResponse]:
@@ -50,12 +57,15 @@ def _load(call: Invocation, actions: tuple[str, ...], resource: str) -> Callable
         target = iam_target(call, resource) if action.startswith("iam:") else None
         asked = SimulatedAction(action, resource, {}, Conditions.read(()), target)
         simulations[action] = SimulatedRequest(node.view, node.region_record, now, who, asked).load()
+    on_key = next((action for action in actions if action in _GRANTABLE), None)
+    granted = _granted(call, who, on_key, resource) if on_key else set()
 
     def analyse() -> GetCallerPermissionsResponse:
         denied, steps = [], 0
         for action, simulation in simulations.items():
             found = simulation if isinstance(simulation, SimulationResult) else simulation()
-            if _is_always_denied(who, found):
+            may_be_granted = action in granted and found.decision.reason is not Reason.DENIED
+            if not may_be_granted and _is_always_denied(who, found):
                 denied.append(action)
             limiting = (policy for limit in found.limits for policy in limit.policies)
             steps += 3 * sum(policy.steps for policy in (*found.policies, *limiting))  # For up to three decisions.
@@ -66,9 +76,21 @@ def _load(call: Invocation, actions: tuple[str, ...], resource: str) -> Callable
     return analyse
 
 
+def _granted(call: Invocation, who: SimulatedCaller, action: str, reference: str) -> set[str]:
+    """Returns the actions of the caller's grants on a key, whatever their constraints."""
+    view = call.node.view
+    try:
+        key = resolve(view, reference, call.caller, call.node.region_record, action=action, aliases=True)
+    except HiddenKeyDenied:
+        return set()
+    grantees = (load_grantee(view, key.key_id, name) for name in grantee_names(who.subject.principal))
+    forms = (form for grantee in grantees if grantee is not None for form in grantee.forms)
+    return {f"kms:{name}" for form in forms for name in operation_names(form.operations)}
+
+
 def _is_always_denied(who: SimulatedCaller, found: SimulationResult) -> bool:
     """Repeats a denial, to see whether it has tested a value that another request could choose differently."""
-    if found.decision.allowed or found.role:
+    if found.decision.allowed:
         return False
     request, tested = found.request, set[str]()
     is_any_resource = request.resource == "*" and request.action.startswith("iam:")

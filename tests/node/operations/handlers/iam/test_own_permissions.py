@@ -5,6 +5,7 @@ import pytest
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import NotFoundException, ValidationException
+from keycluster.node.operations.framework import slow
 from keycluster.node.operations.handlers.iam import own_permissions
 from tests.support.policy_region import ROOT, PolicyRegion, allow, deny
 
@@ -67,3 +68,32 @@ def test_the_work_is_bounded(monkeypatch):
     monkeypatch.setattr(own_permissions, "STEPS_MAX", 0)
     region = PolicyRegion()
     assert denied(region, region.user("alice"), ON_KEY, region.key()) == {ON_KEY[0]}
+
+
+def test_it_doesnt_reveal_which_roles_exist():
+    region = PolicyRegion()
+    region.session("app")
+    alice = region.user("alice")
+    for role in ("role/app", "role/none"):
+        assert denied(region, alice, ("sts:AssumeRole", "sts:TagSession"), role) == set()
+
+
+def test_it_stays_out_of_the_queue_for_analyses(monkeypatch):
+    region, costs = PolicyRegion(), []
+    alice = region.user("alice")
+    monkeypatch.setattr(slow, "in_thread", lambda _call, _name, cost, work: costs.append(cost) or work())
+    denied(region, alice, ("kms:ListKeys",))
+    assert costs == [slow.Cost.OWN_PERMISSIONS]
+
+
+def test_an_action_that_a_constrained_grant_allows_is_not_reported():
+    region, actions = PolicyRegion(), ("kms:CreateGrant", "kms:Decrypt", "kms:Encrypt", "kms:GenerateDataKey")
+    alice, key = region.user("alice", deny("kms:GenerateDataKey")), region.key()
+    grant = wire.CreateGrantRequest(
+        key_id=key,
+        grantee_principal=alice.principal,
+        operations=("CreateGrant", "Decrypt", "GenerateDataKey"),
+        constraints=wire.GrantConstraints(encryption_context_subset={"a": "b"}),
+    )
+    region.ask(grant)
+    assert denied(region, alice, actions, key) == {"kms:Encrypt", "kms:GenerateDataKey"}
