@@ -4,11 +4,14 @@ The functions only read. They raise the region's error if the target doesn't exi
 caller may not read.
 """
 
-from dataclasses import dataclass
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 
 from keycluster.client.last_use import RECENT_DAYS, LastUse
 
 PERMANENT = "This can't be undone."
+NO_CHANGE = "Nothing, because this changes nothing."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,7 +24,7 @@ class Impact:
     undo: str = ""
     undo_command: str = ""
     previous: str = ""
-    """The policy that the step removes, which `undo_command` expects in policy.json."""
+    """The policy that the step removes."""
     risks: tuple[str, ...] = ()
     state: object = None
     """The stored values that the description rests on. If they change, it is out of date."""
@@ -31,3 +34,26 @@ class Impact:
         if self.last_use is None or not self.last_use.is_recent:
             return self.risks
         return f"This {self.used} is in use: it was used within the last {RECENT_DAYS} days.", *self.risks
+
+
+def reversible(impact: Impact, *, is_change: bool | None, needs: str) -> Impact:
+    """Keeps the undo command only if the step changes something. Otherwise it could give access that nobody had.
+
+    `is_change` is None if the caller lacks the permission `needs` to find that out.
+    """
+    if is_change:
+        return impact
+    undo = f"Unknown: reading the previous state needs {needs}." if is_change is None else NO_CHANGE
+    return replace(impact, undo=undo, undo_command="")
+
+
+def restoring(impact: Impact, previous: str | None, put: Callable[[str], str]) -> Impact:
+    """Adds the undo of a step that removes a policy. `put` returns the command that stores a file as the policy.
+
+    The file is named after its content, so it can't be the one that holds the new policy.
+    """
+    if not previous:
+        return replace(impact, undo="Put your own copy of the previous policy back.")
+    file = f"previous-policy-{hashlib.sha256(previous.encode()).hexdigest()[:8]}.json"
+    undo = f"Save the previous policy as {file}, and put it back."
+    return replace(impact, undo=undo, undo_command=put(file), previous=previous)

@@ -5,9 +5,9 @@
 
 from typing import Any
 
-from keycluster.client import last_use
+from keycluster.client import errors, last_use
 from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact
+from keycluster.client.impacts import PERMANENT, Impact, restoring, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import LastUse, if_allowed
 
@@ -16,6 +16,16 @@ _LOSES_DENY = "A Deny in it stops applying too."
 
 async def _read(client: KeyClient, operation: str, kind: str, name: str, **fields: object) -> Any:
     return await if_allowed(getattr(client.iam, operation.format(kind))(**{f"{kind}_name": name}, **fields))
+
+
+async def _listed(client: KeyClient, operation: str, field: str, **fields: object) -> list[Any] | None:
+    """Returns the entries of all pages of a list operation, or None if the caller may not call it."""
+
+    async def entries() -> list[Any]:
+        pages = client.paginate(getattr(client.iam, operation), **fields)
+        return [each async for page in pages for each in getattr(page, field)]
+
+    return await if_allowed(entries())
 
 
 async def _last_use(client: KeyClient, kind: str, name: str) -> LastUse:
@@ -43,7 +53,9 @@ async def delete_holder(client: KeyClient, kind: str, name: str, *, with_parts: 
 
 async def leave_group(client: KeyClient, *, user: str, group: str) -> Impact:
     await _read(client, "get_{}", "group", group, max_items=1)
-    return Impact(
+    groups = await _listed(client, "list_groups_for_user", "groups", user_name=user)
+    is_member = None if groups is None else any(each.group_name.lower() == group.lower() for each in groups)
+    impact = Impact(
         target=f"user {user} in group {group}",
         effect="The group's policies stop applying to the user immediately, including any Deny.",
         last_use=await last_use.of_user(client, user),
@@ -51,38 +63,41 @@ async def leave_group(client: KeyClient, *, user: str, group: str) -> Impact:
         undo="Add the user to the group.",
         undo_command=command("iam group add", group, user=user),
     )
+    return reversible(impact, is_change=is_member, needs="iam:ListGroupsForUser")
 
 
 async def delete_inline_policy(client: KeyClient, kind: str, name: str, *, policy: str) -> Impact:
     found = await _read(client, "get_{}_policy", kind, name, policy_name=policy)
-    return Impact(
+    previous = found and found.policy_document
+    impact = Impact(
         target=f"policy {policy} of {kind} {name}",
         effect=f"The policy stops applying to {name} immediately. {_LOSES_DENY}",
         last_use=await _last_use(client, kind, name),
         used=kind,
-        undo="Put the previous policy back." if found else "Put your own copy of the policy back.",
-        undo_command=command("iam policy put", policy, **{kind: name}, document="policy.json"),
-        previous=found.policy_document if found else "",
-        state=found and found.policy_document,
+        state=previous,
     )
+    return restoring(impact, previous, lambda file: command("iam policy put", policy, **{kind: name}, document=file))
 
 
 async def replace_trust_policy(client: KeyClient, role: str) -> Impact:
     found = await _read(client, "get_{}", "role", role)
-    return Impact(
+    impact = Impact(
         target=f"role {role}",
         effect="Only the principals in the new trust policy can assume the role. Current sessions stay valid.",
         last_use=await _last_use(client, "role", role),
         used="role",
-        undo="Put the previous trust policy back.",
-        undo_command=command("iam role trust", role, trust_policy="policy.json"),
-        previous=found.role.assume_role_policy_document if found else "",
     )
+    previous = found and found.role.assume_role_policy_document
+    return restoring(impact, previous, lambda file: command("iam role trust", role, trust_policy=file))
 
 
 async def detach_policy(client: KeyClient, kind: str, name: str, *, arn: str) -> Impact:
-    await if_allowed(client.iam.get_policy(policy_arn=arn))
-    return Impact(
+    found = await if_allowed(client.iam.get_policy(policy_arn=arn))
+    attached = await _listed(client, f"list_attached_{kind}_policies", "attached_policies", **{f"{kind}_name": name})
+    spelt = (found.policy.arn if found else arn).lower()
+    if attached is not None and all(each.policy_arn.lower() != spelt for each in attached):
+        raise errors.NoSuchEntityException(f"Policy {arn} is not attached to {kind} {name}.")
+    impact = Impact(
         target=f"policy {arn} of {kind} {name}",
         effect=f"The policy stops applying to {name} immediately. {_LOSES_DENY}",
         last_use=await _last_use(client, kind, name),
@@ -90,6 +105,8 @@ async def detach_policy(client: KeyClient, kind: str, name: str, *, arn: str) ->
         undo="Attach the policy.",
         undo_command=command("iam managed-policy attach", arn, **{kind: name}),
     )
+    is_change = None if attached is None else True
+    return reversible(impact, is_change=is_change, needs=f"iam:ListAttached{kind.capitalize()}Policies")
 
 
 async def delete_managed_policy(client: KeyClient, arn: str, *, version: str | None) -> Impact:
@@ -121,7 +138,12 @@ async def replace_managed_policy(client: KeyClient, arn: str) -> Impact:
 
 
 async def end_access_key(client: KeyClient, access_key_id: str, *, user: str | None, is_deleted: bool) -> Impact:
-    return Impact(
+    listed = await _listed(client, "list_access_keys", "access_key_metadata", user_name=user)
+    key = next((each for each in listed or () if each.access_key_id == access_key_id), None)
+    if listed is not None and key is None:
+        owner = f"User {user}" if user else "The caller"
+        raise errors.NoSuchEntityException(f"{owner} has no access key {access_key_id}.")
+    impact = Impact(
         target=f"access key {access_key_id}" + (f" of user {user}" if user else ""),
         effect="The access key and the sessions that it has started stop working immediately.",
         last_use=await last_use.of_access_key(client, access_key_id),
@@ -131,6 +153,9 @@ async def end_access_key(client: KeyClient, access_key_id: str, *, user: str | N
         else "Activate the access key. Its sessions stay revoked.",
         undo_command="" if is_deleted else command("iam access-key activate", access_key_id, user=user),
     )
+    if is_deleted:
+        return impact
+    return reversible(impact, is_change=key and key.status == "Active", needs="iam:ListAccessKeys")
 
 
 async def revoke_sessions(client: KeyClient, *, session: str | None, role: str | None) -> Impact:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from keycluster.client import errors, last_use
 from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact
+from keycluster.client.impacts import PERMANENT, Impact, restoring, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
@@ -29,15 +29,16 @@ def _other_regions(metadata: KeyMetadata | None) -> tuple[str, ...]:
 async def disable(client: KeyClient, key: str) -> Impact:
     metadata = await _described(client, key)
     state = metadata and metadata.key_state
-    return Impact(
+    impact = Impact(
         target=f"key {key}",
         effect="Every node rejects all use of the key immediately, including decryption.",
         last_use=await last_use.of_key(client, key),
-        undo="The key is already disabled." if state == "Disabled" else "Enable the key.",
-        undo_command="" if state == "Disabled" else command("key enable", key),
+        undo="Enable the key.",
+        undo_command=command("key enable", key),
         risks=_other_regions(metadata),
         state=state,
     )
+    return reversible(impact, is_change=state == "Enabled" if metadata else None, needs="kms:DescribeKey")
 
 
 async def schedule_deletion(client: KeyClient, key: str) -> Impact:
@@ -67,7 +68,7 @@ async def delete_material(client: KeyClient, key: str) -> Impact:
 async def disable_rotation(client: KeyClient, key: str) -> Impact:
     status = await if_allowed(client.get_key_rotation_status(key_id=key))
     days = status and status.rotation_period_in_days
-    return Impact(
+    impact = Impact(
         target=f"key {key}",
         effect="The key keeps its current material until it is rotated on demand.",
         last_use=await last_use.of_key(client, key),
@@ -75,18 +76,19 @@ async def disable_rotation(client: KeyClient, key: str) -> Impact:
         undo_command=command("key enable-rotation", key, days=days),
         state=days,
     )
+    is_on = bool(status.key_rotation_enabled) if status else None
+    return reversible(impact, is_change=is_on, needs="kms:GetKeyRotationStatus")
 
 
 async def replace_policy(client: KeyClient, key: str) -> Impact:
     found = await if_allowed(client.get_key_policy(key_id=key))
-    return Impact(
+    impact = Impact(
         target=f"key {key}",
         effect="The new policy replaces the current one immediately.",
         last_use=await last_use.of_key(client, key),
-        undo="Put the previous policy back." if found else "Put your own copy of the previous policy back.",
-        undo_command=command("key put-policy", key, "policy.json"),
-        previous=(found and found.policy) or "",
+        state=found and found.policy,
     )
+    return restoring(impact, found.policy if found else None, lambda file: command("key put-policy", key, file))
 
 
 async def untag(client: KeyClient, key: str, names: Sequence[str]) -> Impact:

@@ -1,4 +1,7 @@
-"""Finds the far-reaching permissions in an identity policy, for the review of a change that gives it to somebody."""
+"""Finds the far-reaching permissions in a policy, for the console's reviews and the command line's dry runs.
+
+The command line imports it, so it must not need the extra `console`.
+"""
 
 import json
 from typing import Any, Final
@@ -26,7 +29,7 @@ def identity_policy_risks(text: str | None) -> tuple[str, ...]:
     try:
         statements = read_policy(text, PolicyKind.IDENTITY, SERVING.for_stored_policy()).statements
     except KmsError as error:  # The region decides, because it may run a later release.
-        return (f"The console can't read the policy, and the region may reject it: {error.explained}",)
+        return _unreadable(error)
     on_all = [
         statement
         for statement, written in zip(statements, _listed(json.loads(text)["Statement"]), strict=True)
@@ -36,6 +39,27 @@ def identity_policy_risks(text: str | None) -> tuple[str, ...]:
     if any(_allows(each, ("kms:Decrypt", "kms:Sign")) for each in on_all):
         risks.append(_ALL_KEYS)
     return tuple(risks)
+
+
+def trust_policy_risks(text: str, account: str) -> tuple[str, ...]:
+    """Names the trusted AWS principals that are outside `account`. Ignores conditions and Deny statements."""
+    try:
+        read_policy(text, PolicyKind.TRUST, SERVING.for_stored_policy())
+    except KmsError as error:
+        return _unreadable(error)
+    trusted: list[str] = []
+    for statement in _listed(json.loads(text)["Statement"]):
+        if statement["Effect"] == "Allow":
+            principal = statement.get("Principal", "*")
+            trusted += _listed(principal.get("AWS", []) if isinstance(principal, dict) else principal)
+    outside = (each for each in dict.fromkeys(trusted) if account not in (each, *each.split(":")[4:5]))
+    return tuple(
+        "The policy trusts every account." if each == "*" else f"{each} is outside this account." for each in outside
+    )
+
+
+def _unreadable(error: KmsError) -> tuple[str, ...]:
+    return (f"The policy can't be read, and the region may reject it: {error.explained}",)
 
 
 def _allows(statement: Statement, actions: tuple[str, ...]) -> bool:

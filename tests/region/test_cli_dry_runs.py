@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from keycluster import KeyClient, SyncKeyClient, read_endpoints
+from keycluster import KeyClient, SyncKeyClient, errors, read_endpoints
 from keycluster.cli.destructive import in_hsms, in_region
 from keycluster.cli.main import main
 from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
@@ -84,6 +84,7 @@ def scene(tmp_path_factory):
             "key create --alias alias/other",
             "key enable-rotation alias/app --days 100",
             "iam user create alice",
+            "iam user create idle",
             "iam policy put own --user alice --allow kms:Encrypt --on *",
             "iam group create team",
             "iam group add team --user alice",
@@ -104,12 +105,16 @@ def scene(tmp_path_factory):
             client.list_grants(key_id=client.describe_key(key_id=alias).key_metadata.arn).grants[0].grant_id
             for alias in ("alias/app", "alias/other")
         ]
+        inactive_key = client.iam.create_access_key(user_name="idle").access_key.access_key_id
+        client.iam.update_access_key(user_name="idle", access_key_id=inactive_key, status="Inactive")
         yield (
             directory,
             {
                 "grant": grants[0],
                 "other_grant": grants[1],
                 "access_key": client.iam.create_access_key(user_name="alice").access_key.access_key_id,
+                "inactive_key": inactive_key,
+                "key": client.describe_key(key_id="alias/app").key_metadata.key_id,
                 "store": region.read()["hsm"]["custom_key_store_id"],
                 "issuer": URL,
             },
@@ -169,10 +174,85 @@ def test_the_printed_command_undoes_the_step(line, listing, words, capfd, tmp_pa
     printed, notes = capfd.readouterr()
     assert "undo" not in printed
     assert state() != before
-    (tmp_path / "policy.json").write_text(notes.partition("previous policy: ")[2])
+    if previous := notes.partition("previous policy: ")[2]:
+        (tmp_path / re.search(r"Save the previous policy as (\S+),", notes)[1]).write_text(previous)
     [undo] = (shlex.split(each) for each in notes.splitlines() if each.startswith("  keycluster "))
     Shell(capfd).says(*undo[1:])
     assert state() == before
+
+
+def test_an_undo_never_names_the_file_of_the_new_policy(words, capfd, tmp_path):
+    shell, name = Shell(capfd), "policy.json"
+    for action in ("kms:Sign", "kms:Verify"):  # The second step uses the file that the first one's undo has named.
+        (tmp_path / name).write_text(policy(allow("kms:*", "123456789012"), allow(action, "123456789012")))
+        assert main(words(f"key put-policy alias/other {name}")) == 0
+        [undo] = (shlex.split(each) for each in capfd.readouterr().err.splitlines() if each.startswith("  keycluster "))
+        shell.fails(*undo[1:])
+        name = undo[-1]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "iam group remove team --user idle",
+        "key disable-rotation alias/other",
+        "iam access-key deactivate {inactive_key} --user idle",
+        "iam oidc-provider remove-audience {issuer} third",
+    ],
+)
+def test_a_step_that_changes_nothing_has_no_undo_command(line, words, capfd):
+    assert json.loads(Shell(capfd).says(*words(f"{line} --dry-run --json")))["UndoCommand"] is None
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "iam group remove team --user alice",
+        "iam managed-policy detach shared --user alice",
+        "iam access-key deactivate {access_key} --user alice",
+        "iam policy delete own --user alice",
+        "key disable {key}",
+        "key disable-rotation {key}",
+    ],
+)
+def test_there_is_no_undo_command_if_the_state_cant_be_read(line, words, capfd, monkeypatch):
+    real = KeyClient._call
+
+    async def denying(client, operation, request, timeout):
+        if operation.name.endswith("GetCallerIdentity"):
+            return await real(client, operation, request, timeout)
+        raise errors.AccessDeniedException("denied")
+
+    monkeypatch.setattr(KeyClient, "_call", denying)
+    assert json.loads(Shell(capfd).says(*words(f"{line} --dry-run --json")))["UndoCommand"] is None
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "iam session revoke ASIAAAAAAAAAAAAAAAAA",
+        "iam managed-policy detach shared --user idle",
+        "iam managed-policy detach shared --user nobody",
+        "iam access-key delete {access_key} --user idle",
+        "iam role trust app --trust-policy none.json",
+        "iam policy put own --user alice --document none.json",
+        "iam managed-policy update shared --document none.json",
+    ],
+)
+def test_a_dry_run_fails_if_something_that_it_names_is_missing(line, words, capfd):
+    Shell(capfd).fails(*words(line), "--dry-run")
+
+
+def test_a_dry_run_shows_the_risks_of_a_new_iam_policy(words, capfd):
+    for line in (
+        "iam policy put own --user alice",
+        "iam policy put x --user alice",
+        "iam managed-policy update shared",
+    ):
+        assert "any other permission" in Shell(capfd).says(*words(f"{line} --allow iam:* --on * --dry-run"))
+    line = "iam role trust app --dry-run --trusts"
+    assert "outside this account" in Shell(capfd).says(*words(f"{line} arn:aws:iam::999999999999:root"))
+    assert "warning" not in Shell(capfd).says(*words(f"{line} user/alice"))
 
 
 def test_scripts_see_no_difference(words, scene, capfd):

@@ -204,7 +204,7 @@ def create_role(options: argparse.Namespace, output: Output) -> None:
     tags = tags_of(options.tag)
 
     async def act(client: "KeyClient") -> tuple[Any, str]:
-        policy = await _trust_policy(client, options)
+        policy = await trust_policy_of(client, options)
 
         async def create(boundary: str | None) -> Any:
             return await client.iam.create_role(
@@ -226,7 +226,7 @@ def create_role(options: argparse.Namespace, output: Output) -> None:
 
 def change_trust(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> str:
-        policy = await _trust_policy(client, options)
+        policy = await trust_policy_of(client, options)
         await client.iam.update_assume_role_policy(role_name=options.name, policy_document=policy)
         return policy
 
@@ -234,7 +234,7 @@ def change_trust(options: argparse.Namespace, output: Output) -> None:
     output.result({"RoleName": options.name}, lines=[f"role {options.name} has a new trust policy"])
 
 
-async def _trust_policy(client: "KeyClient", options: argparse.Namespace) -> str:
+async def trust_policy_of(client: "KeyClient", options: argparse.Namespace) -> str:
     """Builds the trust policy from the options. Raises CommandFailed."""
     if (options.issuer is None) is not (options.subject is None):
         raise CommandFailed(

@@ -10,20 +10,23 @@ from typing import Final
 import trio
 
 from keycluster.cli.access.iam_holders import holder_of, with_policy
+from keycluster.cli.access.iam_identities import trust_policy_of
+from keycluster.cli.access.iam_policies import document_of
 from keycluster.cli.access.iam_providers import provider_arn
 from keycluster.cli.access.iam_sessions import role_name
 from keycluster.cli.common.connection import endpoints_file, with_client
 from keycluster.cli.common.key_names import key_id_of, store_id_of
 from keycluster.cli.common.listings import all_access_keys, all_organisation_accounts
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.common.policy_documents import read_document
+from keycluster.cli.common.policy_documents import read_document, whose_account
 from keycluster.client import errors, last_use
 from keycluster.client.access_reports import policy_preview, policy_risks
 from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact, identities, keys
+from keycluster.client.impacts import PERMANENT, Impact, identities, keys, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
+from keycluster.console.policy_risks import identity_policy_risks, trust_policy_risks
 
 _Options = argparse.Namespace
 _Lookup = Callable[[KeyClient, _Options], Awaitable[Impact]]
@@ -79,6 +82,39 @@ async def _move_alias(client: KeyClient, options: _Options) -> Impact:
 
 async def _delete_holder(kind: str, client: KeyClient, options: _Options) -> Impact:
     return await identities.delete_holder(client, kind, options.name, with_parts=options.all)
+
+
+def _with_new_policy(look_up: _Lookup) -> _Lookup:
+    """Adds the risks of the identity policy that the options give. Only a dry run reads it: it may be a pipe."""
+
+    async def checked(client: KeyClient, options: _Options) -> Impact:
+        impact = await look_up(client, options)
+        if not options.dry_run:
+            return impact
+        return replace(impact, risks=(*impact.risks, *identity_policy_risks(await document_of(client, options))))
+
+    return checked
+
+
+async def _replace_trust_policy(client: KeyClient, options: _Options) -> Impact:
+    impact = await identities.replace_trust_policy(client, options.name)
+    if not options.dry_run:
+        return impact
+    _, account = await whose_account(client)
+    return replace(impact, risks=trust_policy_risks(await trust_policy_of(client, options), account))
+
+
+async def _revoke_sessions(client: KeyClient, options: _Options) -> Impact:
+    session = options.access_key_id
+
+    async def is_valid() -> bool:
+        pages = client.paginate(client.list_role_sessions)
+        return session in {each.access_key_id async for page in pages for each in page.sessions}
+
+    # The listing can be long, so it must not hold up a real revocation.
+    if session and options.dry_run and await if_allowed(is_valid()) is False:
+        raise CommandFailed(f"the account has no valid session {session}")
+    return await identities.revoke_sessions(client, session=session, role=role_name(options.role))
 
 
 async def _put_inline_policy(client: KeyClient, options: _Options) -> Impact:
@@ -144,7 +180,9 @@ async def _change_provider(client: KeyClient, options: _Options) -> Impact:
     effect = "Its tokens are rejected. Their sessions last until they expire."
     if audience is not None:
         undo = command("iam oidc-provider add-audience", arn, audience)
-        return Impact(target=f"audience {audience} of {arn}", effect=effect, undo="Add it again.", undo_command=undo)
+        impact = Impact(target=f"audience {audience} of {arn}", effect=effect, undo="Add it again.", undo_command=undo)
+        is_listed = audience in (found.client_id_list or ()) if found else None
+        return reversible(impact, is_change=is_listed, needs="iam:GetOpenIDConnectProvider")
     undo = ""
     if found is not None:
         url, tags = arn.partition("oidc-provider/")[2], [f"{tag.key}={tag.value}" for tag in found.tags or ()]
@@ -164,13 +202,13 @@ async def _deregister_issuer(client: KeyClient, options: _Options) -> Impact:
 
 
 async def _remove_service(client: KeyClient, options: _Options) -> Impact:
-    await if_allowed(client.iam.get_role(role_name=linked_role(options.name)))
+    role = await if_allowed(client.iam.get_role(role_name=linked_role(options.name)))
     try:
         key = await if_allowed(client.describe_key(key_id=managed_alias(options.name)))
         use = await last_use.of_key(client, key.key_metadata.key_id) if key else None
     except errors.NotFoundException:
         use = None
-    return Impact(
+    impact = Impact(
         target=f"service {options.name}",
         effect="The service can't use this account's keys any more, or read the data that it has encrypted with them.",
         last_use=use,
@@ -178,6 +216,7 @@ async def _remove_service(client: KeyClient, options: _Options) -> Impact:
         undo="Allow the service again.",
         undo_command=command("service allow", options.name),
     )
+    return reversible(impact, is_change=True if role else None, needs="iam:GetRole")
 
 
 async def _leave_organisation(client: KeyClient, options: _Options) -> Impact:
@@ -209,21 +248,19 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     "iam role delete": partial(_delete_holder, "role"),
     "iam group delete": partial(_delete_holder, "group"),
     "iam group remove": lambda client, options: identities.leave_group(client, user=options.user, group=options.name),
-    "iam role trust": lambda client, options: identities.replace_trust_policy(client, options.name),
-    "iam policy put": _put_inline_policy,
+    "iam role trust": _replace_trust_policy,
+    "iam policy put": _with_new_policy(_put_inline_policy),
     "iam policy delete": lambda client, options: identities.delete_inline_policy(
         client, *holder_of(options), policy=options.name
     ),
     "iam managed-policy detach": _detach_policy,
     "iam managed-policy delete": _delete_managed_policy,
-    "iam managed-policy update": _replace_managed_policy,
+    "iam managed-policy update": _with_new_policy(_replace_managed_policy),
     "iam managed-policy set-default": _replace_managed_policy,
     "node remove": _remove_node,
     "iam access-key deactivate": partial(_end_access_key, is_deleted=False),
     "iam access-key delete": partial(_end_access_key, is_deleted=True),
-    "iam session revoke": lambda client, options: identities.revoke_sessions(
-        client, session=options.access_key_id, role=role_name(options.role)
-    ),
+    "iam session revoke": _revoke_sessions,
     "iam oidc-provider delete": _change_provider,
     "iam oidc-provider remove-audience": _change_provider,
     "iam issuer deregister": _deregister_issuer,
