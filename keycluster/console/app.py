@@ -117,7 +117,7 @@ class Dispatcher:
             with trio.move_on_after(REQUEST_S_MAX):
                 return await _run(handler, page)
         except SESSION_ENDED:
-            await self._sessions.close(token)
+            await self._sessions.close_in(token, session.region.name)
             return _to_login(request, region, has_ended=True)
         except (KeyclusterError, BadInput) as error:
             failure = failure_of(error)

@@ -41,6 +41,11 @@ class Holder:
         response: Awaitable[Any] = method(**{f"{self.kind}_name": self.name}, **fields)
         return response
 
+    async def unique_id(self) -> str | None:
+        """Returns the id that tells this holder from an earlier one with its name, or None if it may not be read."""
+        found = await if_allowed(self.call("get_{}"))
+        return None if found is None else str(getattr(getattr(found, self.kind), f"{self.kind}_id"))
+
     def action(self, template: str) -> str:
         """Returns an action such as `iam:Put{}Policy` for this kind."""
         return template.format(self.kind.capitalize())

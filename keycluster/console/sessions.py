@@ -118,6 +118,9 @@ class Sessions:
             for key in self._keys_of(previous):
                 if key[1] != region.name:
                     self._sessions[digest(token), key[1]] = self._sessions.pop(key)
+            added = digest(token), region.name  # It goes last, because URLs without a region use the first.
+            if added in self._sessions:
+                self._sessions[added] = self._sessions.pop(added)
         await self.close(previous)
         return token
 
@@ -195,6 +198,9 @@ class Sessions:
         """Ends the cookie's sessions in all regions."""
         for session in [self._sessions.pop(key) for key in self._keys_of(token)]:
             await session.client.aclose()
+
+    async def close_in(self, token: str, region: str) -> None:
+        await self._close((digest(token), region))
 
     async def _close(self, key: _Key) -> None:
         if (session := self._sessions.pop(key, None)) is not None:

@@ -9,6 +9,7 @@ from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING, aws_polic
 from keycluster.console import drafts
 from keycluster.console.app import sections
 from keycluster.console.forms import BadInput, Fields
+from keycluster.console.pages import identity_policies
 from keycluster.console.pages.identities import AWS_POLICIES
 from tests.support.console.commands import checked
 from tests.support.policy_region import allow, deny, policy
@@ -93,6 +94,42 @@ class TestFlow:
         assert "This key is in use" in review.warnings[0]
         assert "The key is disabled" in review.confirm().text
 
+    def test_the_key_policy_editor_shows_a_new_risk_before_it_saves(self, account, browser, key):
+        def trusting(trusted):
+            return policy({"Effect": "Allow", "Principal": {"AWS": trusted}, "Action": "sts:AssumeRole"})
+
+        iam = account.client.iam
+        role = iam.create_role(role_name="app", assume_role_policy_document=trusting(account.id)).role.arn
+        text = policy(allow("kms:*", account.id), allow("kms:Decrypt", role))
+        review = browser.get(f"/keys/{key}/policy").submit("Preview changes", policy=text)
+        iam.update_assume_role_policy(role_name="app", policy_document=trusting("999999999999"))
+        review = review.submit("Save policy")
+        assert role not in account.client.get_key_policy(key_id=key).policy
+        assert all(part in review.text for part in ("The review has changed", "Last use", "Save the previous policy"))
+        assert review.text.count("Account 999999999999 would be able to") == 1
+        assert "is saved" in review.submit("Save policy").text
+
+    def test_a_user_that_was_recreated_after_the_review_gets_nothing(self, account, browser):
+        iam = account.client.iam
+        iam.create_user(user_name="alice")
+        iam.create_group(group_name="team")
+        page = browser.get("/identities/users/alice")
+        reviews = [
+            page.follow("Create access key"),
+            page.submit("Attach", policy="arn:aws:iam::aws:policy/AdministratorAccess"),
+            page.submit("Add to group", group="team"),
+            page.follow("Add policy").submit("Give access", key="*"),
+        ]
+        iam.delete_user(user_name="alice")
+        iam.create_user(user_name="alice")
+        assert ["has changed since you opened it" in review.confirm().text for review in reviews] == [True] * 4
+
+    def test_the_import_form_names_a_missing_permission_before_it_takes_material(self, site, account):
+        key = account.client.create_key(origin="EXTERNAL").key_metadata.key_id
+        importer = account.user("importer", allow(["kms:GetParametersForImport", "kms:ImportKeyMaterial"]))
+        form = site.log_in(importer).get(f"/keys/{key}/import")
+        assert ("kms:DescribeKey" in form.text, form.dom.all("textarea")) == (True, [])
+
     def test_an_edit_doesnt_overwrite_somebody_elses(self, account, browser, key):
         account.user("alice", allow("kms:Encrypt"))
         page, editor = browser.get(f"/keys/{key}"), browser.get("/identities/users/alice").follow("Edit")
@@ -152,6 +189,25 @@ class TestGivingAccess:
         review = self.give(browser, account.client.create_key(policy=policy(only_root)).key_metadata.key_id)
         assert "will still be denied kms:Encrypt" in review.warnings[0]
         assert "is still denied kms:Encrypt" in review.confirm().warnings[0]
+
+    def test_actions_that_the_key_cant_perform_are_reported(self, account, browser):
+        account.user("alice")
+        key = account.client.create_key(key_spec="ECC_NIST_P256", key_usage="SIGN_VERIFY").key_metadata.key_id
+        review = self.give(browser, key)
+        for view in (review, review.confirm()):
+            assert "doesn't support kms:Encrypt, kms:Decrypt, kms:GenerateDataKey." in "".join(view.warnings)
+
+    def test_each_user_of_a_group_is_checked_or_the_result_says_so(self, account, browser, key, monkeypatch):
+        account.client.iam.create_group(group_name="team")
+        for name in ("alice", "bob"):
+            account.user(name, deny("kms:Decrypt"))
+            account.client.iam.add_user_to_group(group_name="team", user_name=name)
+        form = browser.get("/identities/groups/team/policy")
+        warning = form.submit("Give access", key=key).confirm().warnings[0]
+        assert all(f"user/{name} is still denied kms:Decrypt" in warning for name in ("alice", "bob"))
+        monkeypatch.setattr(identity_policies, "MEMBERS_CHECKED_MAX", 1)
+        done = form.submit("Give access", key=key, action="kms:Encrypt", policy_name="second").confirm()
+        assert "other users weren't checked" in done.warnings[0]
 
     def test_a_boundary_is_reported(self, account, browser, key):
         account.user("alice")

@@ -79,6 +79,27 @@ def test_a_region_that_doesnt_know_the_access_key_asks_for_one_and_the_other_tab
     assert [browser.get(f"/r/{each}/keys").path for each in (US, EU)] == ["/login", "/login"]
 
 
+def logged_in_twice(pair, name):
+    """Returns a browser that has logged in to US and then, with another access key, to EU, and that access key."""
+    browser = pair.site.log_in(pair.site.operator.user(name))
+    pair.eu.iam.create_user(user_name=name)
+    key = pair.eu.iam.create_access_key(user_name=name).access_key
+    form = browser.get(f"/r/{EU}/keys")
+    form.submit("Log in", access_key_id=key.access_key_id, secret_access_key=key.secret_access_key)
+    return browser, key.access_key_id
+
+
+def test_a_url_without_a_region_stays_in_that_of_the_first_login(pair):
+    browser, _ = logged_in_twice(pair, "twice")
+    assert browser.get("/no-such-page").dom.all("form")[0].attributes["action"].startswith(f"/r/{US}/")
+
+
+def test_a_revoked_access_key_ends_only_its_regions_session(pair):
+    browser, key = logged_in_twice(pair, "revoked")
+    pair.eu.iam.delete_access_key(user_name="revoked", access_key_id=key)
+    assert [browser.get(f"/r/{each}/keys").path for each in (EU, US)] == ["/login", "/keys"]
+
+
 def test_a_tab_in_one_region_keeps_the_others_session_and_fragments_keep_none(pair, monkeypatch):
     clock = [system.machine_seconds()]
     monkeypatch.setattr(sessions, "system", type("Clock", (), {"machine_seconds": lambda: clock[0]}))

@@ -1,7 +1,7 @@
 """The pages "Who can use this key" and "Key policy"."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -9,8 +9,7 @@ from starlette.responses import Response
 
 from keycluster.client import access_reports
 from keycluster.client.access_paths import OUTSIDE, AccessPath
-from keycluster.client.impacts import Impact
-from keycluster.client.last_use import if_allowed
+from keycluster.client.impacts import keys as impacts
 from keycluster.client.recent_calls import recent_calls
 from keycluster.cluster.authorisation.policy_problems import located, statement_lines
 from keycluster.cluster.wire.access import (
@@ -34,6 +33,7 @@ SECTION = Section("Access", "/keys")
 ROWS_PER_PAGE: Final = 50
 CHANGES_SHOWN_MAX: Final = 200
 VIEWS: Final = {"main": "Main actions", "use": "Cryptographic actions", "all": "All actions"}
+_UNCHECKED: Final = "The risks of the new policy weren't checked."
 _MAIN: Final = (
     "Encrypt",
     "Decrypt",
@@ -220,14 +220,21 @@ async def show_policy(page: Page) -> Response:
 async def edit_policy(page: Page) -> Change:
     """The review is the editor with a preview."""
     key_id, text = page.path["key_id"], page.form.raw("policy")
-    current = await if_allowed(_current_policy(page))
+    impact = await impacts.replace_policy(page.client, key_id)
+    preview = await attempt(access_reports.policy_preview(page.client, key_id, text))
+    found = preview.value
+    risks = (_UNCHECKED,) if found is None else tuple(access_reports.policy_risks(found))
 
     async def values() -> dict[str, object]:
-        return await _editor(page, current, text) | await _preview(page, text)
+        problem, calls = found and found.error, None
+        if found is not None and problem is None:
+            calls = await attempt(recent_calls(page.client, found.key_arn, text))
+        editor = await _editor(page, impact.previous or None, text)
+        return editor | {"preview": preview, "problem": problem, "calls": calls}
 
     return Change(
         "Save policy",
-        Impact(target=f"key {key_id}", effect="The new policy replaces the current one.", state=current),
+        replace(impact, risks=risks),
         cli("key", "put-policy", key_id, "policy.json"),
         partial(page.client.put_key_policy, key_id=key_id, policy=text),
         Done(url("/keys", key_id, "policy"), "The key policy is saved."),
@@ -235,16 +242,6 @@ async def edit_policy(page: Page) -> Change:
         template="access/policy.html",
         values=values,
     )
-
-
-async def _preview(page: Page, text: str) -> dict[str, object]:
-    key_id = page.path["key_id"]
-    preview = await attempt(access_reports.policy_preview(page.client, key_id, text))
-    problem = None if preview.value is None else preview.value.error
-    calls = None
-    if preview.value is not None and problem is None:
-        calls = await attempt(recent_calls(page.client, preview.value.key_arn, text))
-    return {"preview": preview, "problem": problem, "calls": calls}
 
 
 async def _current_policy(page: Page) -> str:
@@ -264,7 +261,6 @@ async def _editor(page: Page, current: str | None, text: str) -> dict[str, Any]:
         stored=stored.split("\n") if stored else [],
         statements=statement_lines(stored),
         direction=access_reports.direction,
-        policy_risks=access_reports.policy_risks,
         changes_max=CHANGES_SHOWN_MAX,
         preview=None,
         problem=None,

@@ -195,7 +195,7 @@ async def join_group(page: Page) -> Change:
         undo="Remove the user from the group.",
         undo_command=command("iam group remove", group.name, user=user),
         risks=tuple(dict.fromkeys(risks)),
-        state=policies,
+        state=(policies, await group.unique_id(), await Holder(page, "user", user).unique_id()),
     )
     return Change(
         "Add to group",

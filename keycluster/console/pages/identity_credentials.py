@@ -35,7 +35,7 @@ async def create_access_key(page: Page) -> Change:
         target=f"user {user.name}",
         effect="Whoever has the new secret has all of the user's permissions. It doesn't expire.",
         undo="Delete the access key.",
-        state=listed and [key.access_key_id for key in listed.access_key_metadata],
+        state=(listed and [key.access_key_id for key in listed.access_key_metadata], await user.unique_id()),
     )
     return Change("Create access key", impact, user.command("access-key create", save=f"{user.name}.json"), apply, done)
 

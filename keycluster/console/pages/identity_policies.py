@@ -31,6 +31,8 @@ USUAL_ACTIONS: Final = tuple(
         *("Sign", "Verify", "GetPublicKey", "GenerateMac", "VerifyMac"),
     )
 )
+MEMBERS_CHECKED_MAX: Final = 10
+"""Each of a group's users costs one simulation for each action."""
 EXAMPLE: Final = policy_document(Action=["kms:ListKeys", "kms:ListAliases"], Resource="*")
 
 
@@ -40,16 +42,19 @@ async def edit_inline(page: Page) -> Response:
         stored = (await attempt(_stored(holder, name))).value
     elif name:
         stored = (await holder.call("get_{}_policy", policy_name=name)).policy_document
-    return _editor(page, holder, name, stored)
+    unique_id = (await attempt(holder.unique_id())).value if name else None
+    return _editor(page, holder, name, stored, unique_id)
 
 
-def _editor(page: Page, holder: Holder | None, name: str = "", stored: str | None = None) -> Response:
+def _editor(
+    page: Page, holder: Holder | None, name: str = "", stored: str | None = None, unique_id: str | None = None
+) -> Response:
     document = EXAMPLE if stored is None else pretty_json(stored)
     return page.render(
         "identities/policy_form.html",
         holder=holder,
         name=name,
-        stored=stored,
+        state=(stored, unique_id),
         document=page.form.raw("document", document) if page.failure else document,
         actions=USUAL_ACTIONS,
     )
@@ -86,25 +91,27 @@ async def put_inline(page: Page) -> Change:
         undo="Put the previous policy back." if stored.value else "Delete the policy.",
         previous=stored.value or "",
         risks=tuple(risks),
-        state=stored.value,
+        state=(stored.value, await holder.unique_id()),
     )
     button, shown = "Give access" if policy.key else "Save policy", holder.command("policy put", name, **policy.options)
     return Change(button, holder.with_own_risk(impact), shown, apply, done, document=policy.document)
 
 
 async def _given_access(holder: Holder, policy: FormPolicy) -> tuple[GivenAccess | None, str]:
-    """Returns the access that "Give access" should result in, or else the reason why it can't be checked."""
+    """Returns the access that "Give access" should result in, and a warning if not all of it can be checked."""
     if not policy.key:
         return None, ""
     if "*" in policy.key:
         return None, "The access wasn't checked. It covers only the keys whose key policy delegates to IAM."
-    principal = f"{holder.kind}/{holder.name}"
+    principals, unchecked = [f"{holder.kind}/{holder.name}"], ""
     if holder.kind == "group":
-        group = await last_use.if_allowed(holder.call("get_{}", max_items=1))
+        group = await last_use.if_allowed(holder.call("get_{}", max_items=MEMBERS_CHECKED_MAX))
         if not group or not group.users:
             return None, "The access wasn't checked, because that needs a user in the group, and iam:GetGroup."
-        principal = group.users[0].arn
-    return GivenAccess(holder.page, principal, policy.actions, policy.key), ""
+        principals = [user.arn for user in group.users]
+        if group.marker:
+            unchecked = f"The check covered the first {MEMBERS_CHECKED_MAX}: the group's other users weren't checked."
+    return GivenAccess(holder.page, principals, policy.actions, policy.key), unchecked
 
 
 @change(SECTION, "/identities/{kind}/{name}/delete-policy")
@@ -132,7 +139,7 @@ async def attach(page: Page) -> Change:
         undo="Detach the policy.",
         undo_command=holder.command("managed-policy detach", arn),
         risks=identity_policy_risks(document),
-        state=document,
+        state=(document, await holder.unique_id()),
     )
     apply, shown = (
         partial(holder.call, "attach_{}_policy", policy_arn=arn),

@@ -9,14 +9,13 @@ from starlette.responses import Response
 from keycluster.client.command_lines import command
 from keycluster.client.impacts import Impact
 from keycluster.client.impacts import keys as impacts
-from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.wire.operations import GrantConstraints, KeyMetadata
+from keycluster.cluster.wire.operations import GrantConstraints
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt_all
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
-from keycluster.console.given_access import GivenAccess
+from keycluster.console.given_access import GivenAccess, usual_operations
 from keycluster.console.identities import iam_arn, outside_risks
 from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
@@ -25,21 +24,6 @@ from keycluster.console.pairs import pair_words, parse_pairs
 SECTION = Section("Grants", "/keys")
 
 OPERATIONS_MAX: Final = 20
-_SYMMETRIC: Final = ("Encrypt", "Decrypt", "GenerateDataKey", "GenerateDataKeyWithoutPlaintext")
-_OF_USAGE: Final = {
-    "ENCRYPT_DECRYPT": ("Encrypt", "Decrypt", "GetPublicKey"),
-    "SIGN_VERIFY": ("Sign", "Verify", "GetPublicKey"),
-    "GENERATE_VERIFY_MAC": ("GenerateMac", "VerifyMac"),
-    "KEY_AGREEMENT": ("DeriveSharedSecret", "GetPublicKey"),
-    "ENCAPSULATE_DECAPSULATE": ("Encapsulate", "Decapsulate", "GetPublicKey"),
-}
-
-
-def usual_operations(key: KeyMetadata | None) -> tuple[str, ...]:
-    """Returns the operations that an application usually needs on this type of key."""
-    if key is None or key.key_spec == SYMMETRIC_DEFAULT:
-        return (*_SYMMETRIC, "DescribeKey")
-    return (*_OF_USAGE[key.key_usage or ""], "DescribeKey")
 
 
 async def grants(page: Page) -> Response:
@@ -70,7 +54,7 @@ async def create_grant(page: Page) -> Change:
         raise BadInput(f"Choose at least one operation, and at most {OPERATIONS_MAX}.")
     name, context = form.text("name") or None, parse_pairs(form.raw("context").split("\n"), "Encryption context")
     outside = outside_risks(page, grantee)
-    access = GivenAccess(page, grantee, [f"kms:{each}" for each in operations], key, context)
+    access = GivenAccess(page, [grantee], [f"kms:{each}" for each in operations], key, context)
     done = Done(url("/keys", key, "grants"), "The grant is created.")
 
     async def apply() -> Done:

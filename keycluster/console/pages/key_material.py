@@ -91,7 +91,10 @@ async def disable_rotation(page: Page) -> Change:
 
 
 async def import_form(page: Page) -> Response:
-    return page.render("keys/import.html", header=await load_key_header(page), encodings=list(ENCODINGS.items()))
+    header = await load_key_header(page)
+    if header.failure is not None:  # The import needs the key's spec, so nobody should paste material in vain.
+        return page.render("error.html", failure=header.failure)
+    return page.render("keys/import.html", header=header, encodings=list(ENCODINGS.items()))
 
 
 @change(SECTION, "/keys/{key_id}/import", form=import_form)
