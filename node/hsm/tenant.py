@@ -84,6 +84,12 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
     private_key: bytes
     """The new CA's key."""
     member: NodeId
+    earlier: "tuple[ProposedRotation, ...]" = ()
+    """The attempts before this one. A slow member may still accept one of them."""
+
+    @property
+    def attempts(self) -> "tuple[ProposedRotation, ...]":
+        return (*self.earlier, msgspec.structs.replace(self, earlier=()))
 
     def __repr__(self) -> str:
         return f"ProposedRotation({self.record!r})"
@@ -226,6 +232,13 @@ def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
     """Writes `ca.pem` unless it is current."""
     if disk.read(folder / CA_NAME) != (content := to_pem(tenant.ca).encode()):
         disk.replace(folder / CA_NAME, content)
+
+
+def copy_client_certificates(source: Path, target: Path, *, disk: Disk) -> None:
+    """Copies the certificates of issued clients from one tenant directory to another."""
+    for name in (name for name in disk.list(source / CLIENTS_NAME) if name.endswith(".pem")):
+        disk.make_folder(target / CLIENTS_NAME)
+        disk.replace(target / CLIENTS_NAME / name, disk.read(source / CLIENTS_NAME / name) or b"")
 
 
 def has_tenant(folder: Path, *, disk: Disk) -> bool:

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
+import msgspec
 import trio
 
 from keycluster.cli.common.files import open_source
@@ -25,14 +26,14 @@ from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
-from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, entry_for
+from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, copy_journal, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.tenant import (
-    CLIENTS_NAME,
     OFFICER_NAME,
     KnownCluster,
     Tenant,
     TenantMissing,
+    copy_client_certificates,
     open_tenant,
     read_known,
     update_tenant,
@@ -168,10 +169,17 @@ def _locked(folder: Path, disk: Disk) -> Iterator[None]:
         unlock()
 
 
-def note_in_journal(tenant: Path, entry: JournalEntry, environment: Environment) -> None:
-    """Only warns if it fails, because the command has taken effect."""
+def _journal_length(tenant: Path, disk: Disk) -> int:
+    return len((disk.read(tenant / JOURNAL_NAME) or b"").splitlines())
+
+
+def note_in_journal(tenant: Path, entry: JournalEntry, environment: Environment, *, since: int | None = None) -> None:
+    """Only warns if it fails, because the command has taken effect. `since` is the journal's length when it began."""
     try:
         with _locked(tenant, environment.disk):
+            if since is not None:
+                concurrent = max(_journal_length(tenant, environment.disk) - since, 0)
+                entry = msgspec.structs.replace(entry, concurrent=concurrent)
             append_entry(tenant, entry, disk=environment.disk)
     except OSError as error:
         warn(f"the journal in {tenant} can't be updated, so a restore won't know of this command: {reason(error)}")
@@ -257,10 +265,8 @@ class OfficerSession:
         disk = self._environment.disk
         write_tenant(folder, tenant, self._passphrase.encode(), disk=disk, entropy=self._environment.entropy)
         write_known(folder, known, disk=disk)
-        disk.replace(folder / JOURNAL_NAME, disk.read(self._folder / JOURNAL_NAME) or b"")
-        for path in sorted((self._folder / CLIENTS_NAME).glob("*.pem")):
-            disk.make_folder(folder / CLIENTS_NAME)
-            disk.replace(folder / CLIENTS_NAME / path.name, disk.read(path) or b"")
+        copy_journal(self._folder, folder, disk=disk)
+        copy_client_certificates(self._folder, folder, disk=disk)
 
     def finish_rotation(self) -> None:
         self._passphrase = self._next_passphrase
@@ -268,19 +274,15 @@ class OfficerSession:
 
     def backup_recorder(self) -> Callable[[Event, bytes], None]:
         """Returns the function that notes a backup in the journal. Call it before the backup reads any records."""
-        before = self._journal_length()
+        before = 0
+        with suppress(OSError):  # Appending will fail too, with a warning.
+            before = _journal_length(self._folder, self._environment.disk)
 
         def note(event: Event, backup_id: bytes) -> None:
-            now_s, concurrent = self._environment.clock.wall() // SECOND, max(self._journal_length() - before, 0)
-            note_in_journal(self._folder, JournalEntry(now_s, event, backup_id.hex(), concurrent), self._environment)
+            entry = JournalEntry(self._environment.clock.wall() // SECOND, event, backup_id.hex())
+            note_in_journal(self._folder, entry, self._environment, since=before)
 
         return note
-
-    def _journal_length(self) -> int:
-        try:
-            return len((self._environment.disk.read(self._folder / JOURNAL_NAME) or b"").splitlines())
-        except OSError:  # Appending will fail too, with a warning.
-            return 0
 
     def _note(self, request: HsmRequest) -> None:
         if (entry := entry_for(request, self._environment.clock.wall() // SECOND)) is not None:

@@ -43,8 +43,8 @@ EXPOSED_TEXT: Final = (
     "replace them"
 )
 UNBEGUN_TEXT: Final = (
-    "the interrupted rotation has not begun: begin it again with new shares, and destroy the earlier ones when it is "
-    "complete"
+    "the interrupted rotation has not begun: begin it again with new shares. Keep the earlier ones until "
+    "`keycluster hsm backup verify` has opened the rotation's backup with the new ones"
 )
 UNCERTAIN_HINT: Final = "keep the new shares, and run the command again: it finds out whether the rotation has begun"
 

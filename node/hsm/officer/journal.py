@@ -119,6 +119,11 @@ def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
     disk.replace(path, b"\n".join([*known.splitlines(), msgspec.json.encode(entry), b""]))
 
 
+def copy_journal(source: Path, target: Path, *, disk: Disk) -> None:
+    """Copies the journal from one tenant directory to another. Blocking. Raises `OSError`."""
+    disk.replace(target / JOURNAL_NAME, disk.read(source / JOURNAL_NAME) or b"")
+
+
 def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
     """Blocking. Raises `ValueError`, with a message for the officer, if a line is malformed."""
     path, entries = tenant / JOURNAL_NAME, []

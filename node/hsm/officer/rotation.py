@@ -197,7 +197,8 @@ async def begin_rotation(
     async with officer.link(plan.present[0]) as link:
         await link.have_approved(request)
         hand_out_shares()  # First: a cluster must never have a recovery key that nobody can reconstruct.
-        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node)))
+        earlier = old.proposed.attempts if old.proposed else ()
+        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node, earlier)))
         # Even a refusal leaves the proposal in place: the member may have failed only to log its success.
         await link.ask(request, Done, deadline=trio.current_time() + BEGIN_S_MAX)
     save(new)
@@ -220,17 +221,19 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 async def settle_proposal(officer: Officer, *, save: Save) -> None:
     """Finds out whether the cluster has accepted an interrupted `begin_rotation`, and if so updates the tenant.
 
-    Otherwise the proposal stays until the next one replaces it, since the request may still be in transit.
+    Otherwise the proposal stays until a rotation has begun, since the request may still be in transit.
     """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
         return
-    new = tenant.rotated(proposed.record, proposed.private_key)
+    candidates = [tenant.rotated(each.record, each.private_key) for each in reversed(proposed.attempts)]
     states = await officer.ask_each(read_rotation)
-    if any(state.ca == new.ca for state in states.received.values()):
+    obeyed = {state.ca for state in states.received.values()}
+    is_unconfirmed = any(each.member not in states.received for each in proposed.attempts)
+    if new := next((each for each in candidates if each.ca in obeyed), None):
         save(new)
         officer.use_tenant(new)
-    elif proposed.member not in states.received and states.missing:  # It may have passed the rotation on.
+    elif is_unconfirmed and states.missing:  # The member that was asked may have passed the rotation on.
         silent = "; ".join(f"{node}: {reason}" for node, reason in states.missing.items())
         raise OfficerFailed(
             f"the interrupted rotation may have begun at members that don't respond ({silent}): start or remove them"

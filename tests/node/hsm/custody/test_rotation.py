@@ -472,6 +472,30 @@ async def test_an_officer_that_is_interrupted_keeps_the_ca_that_the_cluster_obey
         assert saved[-1].ca == hsm.running[0].sharing.chain.ca
 
 
+async def test_a_second_attempt_keeps_the_ca_key_of_the_first(tmp_path, monkeypatch):
+    """The first request may still reach its member."""
+    async with hsm_cluster(tmp_path) as hsm:
+        saved, delayed, ask = [hsm.tenant], [], OfficerLink.ask
+
+        async def delay(link, request, *arguments, **named):
+            if isinstance(request, BeginRotation):
+                delayed.append(request)
+                raise LinkLost("timed out")
+            return await ask(link, request, *arguments, **named)
+
+        with monkeypatch.context() as patched:
+            patched.setattr(OfficerLink, "ask", delay)
+            for _ in range(2):
+                with pytest.raises(LinkLost):
+                    await begin(
+                        hsm, officer=Officer(saved[-1], hsm.members, environment=hsm.environment), save=saved.append
+                    )
+        async with hsm.officer.link(hsm.members[0]) as link:
+            await link.ask(delayed[0], Done)
+        await settle_proposal(Officer(saved[-1], hsm.members, environment=hsm.environment), save=saved.append)
+        assert saved[-1].ca == hsm.running[0].sharing.chain.ca != hsm.tenant.ca
+
+
 async def test_it_needs_the_quorum_and_admits_nobody(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as hsm:
         await require_two_of_three(hsm)
