@@ -269,8 +269,15 @@ class OfficerSession:
         copy_client_certificates(self._folder, folder, disk=disk)
 
     def finish_rotation(self) -> None:
+        """Raises CommandFailed."""
         self._passphrase = self._next_passphrase
-        self.save(replace(self.tenant, is_rotating=False))
+        try:
+            self.save(replace(self.tenant, is_rotating=False))
+        except OfficerFailed:
+            raise CommandFailed(
+                f"the backup is written, but another command has changed {self._folder}: no new passphrase was set",
+                hint="`keycluster hsm status` shows whether the rotation has ended",
+            ) from None
 
     def backup_recorder(self) -> Callable[[Event, bytes], None]:
         """Returns the function that notes a backup in the journal. Call it before the backup reads any records."""

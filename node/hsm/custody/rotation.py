@@ -62,6 +62,8 @@ class RotationCommands:
         await require_version(self._state, self._others, "a rotation", version=3)
         check_rotation(request, self._state)
         await self._state.adopt([request.rotation, *request.members, request.recovery_key])
+        if request.rotation not in self._state.chain.records:  # Another request was being stored during the check.
+            raise HsmRefusal(HsmCode.INVALID, "another attempt has begun this rotation, with other shares")
         await self._others.tell([request.recovery_key])  # Its new CA makes each member fetch the rotation first.
         return Done()
 

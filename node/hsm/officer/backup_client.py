@@ -66,7 +66,7 @@ async def fetch_backup(
     """
     responses = await officer.ask_living(_all_records)
     wanted = _merged(replica.facts.values() for replica in responses.received.values())
-    rules = [record for record in wanted.facts.values() if record.kind in ACCESS_KINDS]
+    rules = [record for record in wanted.facts.values() if record.kind in (*ACCESS_KINDS, FactKind.RECOVERY_KEY)]
     is_agreed = not responses.missing and not any(any(map(each.lacks, rules)) for each in responses.received.values())
     if stored_recovery_key(wanted.get) is None:
         raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)

@@ -196,6 +196,7 @@ async def begin_rotation(
     )
     async with officer.link(plan.present[0]) as link:
         await link.have_approved(request)
+        save(old)  # Hand out no shares unless the tenant directory can be written.
         hand_out_shares()  # First: a cluster must never have a recovery key that nobody can reconstruct.
         earlier = old.proposed.attempts if old.proposed else ()
         save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node, earlier)))

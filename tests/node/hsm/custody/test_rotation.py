@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
+import trio
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_unwrap_with_padding
 
 from keycluster.cluster.wire.hsm import (
@@ -494,6 +495,27 @@ async def test_a_second_attempt_keeps_the_ca_key_of_the_first(tmp_path, monkeypa
             await link.ask(delayed[0], Done)
         await settle_proposal(Officer(saved[-1], hsm.members, environment=hsm.environment), save=saved.append)
         assert saved[-1].ca == hsm.running[0].sharing.chain.ca != hsm.tenant.ca
+
+
+async def test_of_two_concurrent_attempts_only_one_is_acknowledged(tmp_path):
+    async with hsm_cluster(tmp_path, azs="a") as hsm:
+        state, checked, accepted = hsm.running[0].sharing, [], []
+        adopt = state.adopt
+
+        async def adopt_once_both_are_checked(records):
+            checked.append(records)
+            await hsm.until(lambda: len(checked) == 2)
+            await adopt(records)
+
+        async def attempt(officer):
+            with suppress(HsmRefusal, LinkLost):
+                accepted.append((await begin(hsm, officer=officer)).tenant.ca)
+
+        state.adopt = adopt_once_both_are_checked
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(attempt, Officer(hsm.tenant, hsm.members, environment=hsm.environment))
+        assert accepted == [state.chain.ca]
 
 
 async def test_it_needs_the_quorum_and_admits_nobody(tmp_path, monkeypatch):

@@ -212,11 +212,15 @@ async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated
         assert report.revoked == (["certificate bb is revoked"] if is_repeated else [])
 
 
-async def test_a_backup_is_no_starting_point_while_a_member_lacks_a_revocation(tmp_path):
+@pytest.mark.parametrize("revoked", ["user", "recovery key"])
+async def test_a_backup_is_no_starting_point_while_a_member_lacks_a_revocation(tmp_path, revoked):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await set_recovery_key(hsm.officer, hsm)
         await partition(hsm, [0, 1], [2])
-        await send(hsm.officer, DeleteUser("kmsuser"))
+        if revoked == "user":
+            await send(hsm.officer, DeleteUser("kmsuser"))
+        else:
+            await set_recovery_key(hsm.officer, hsm, version=2)
         events = []
         await fetch_backup(hsm.officer, on_snapshot=lambda event, _id: events.append(event))
         assert events == [Event.PARTIAL_BACKUP]
