@@ -4,7 +4,6 @@ Each hash takes 64 MiB and about 0.1 s, so hashes are computed off the event loo
 """
 
 import hmac
-import threading
 from typing import Final
 
 import trio
@@ -13,7 +12,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from keycluster.cluster.environment import Entropy, Helpers
 from keycluster.cluster.wire.hsm import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import PasswordHash
-from keycluster.node.seals.sealing import ARGON2_ITERATIONS, ARGON2_LANES, ARGON2_MEMORY_KIB
+from keycluster.node.seals.sealing import ARGON2_ITERATIONS, ARGON2_LANES, ARGON2_LOCK, ARGON2_MEMORY_KIB
 
 SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32
@@ -46,16 +45,11 @@ class Passwords:
         return derived
 
 
-_ALONE: Final = threading.Lock()
-"""Serialises hashing. OpenSSL computes the lanes in threads whose number is set for the whole process, and two
-concurrent computations run out of memory or hang (seen with `cryptography` 50)."""
-
-
 def answer(question: bytes) -> bytes:
     """Returns the Argon2id hash for `question`, which is salt ‖ password."""
     salt, password = question[:SALT_BYTES], question[SALT_BYTES:]
     derivation = Argon2id(
         salt=salt, length=HASH_BYTES, iterations=ARGON2_ITERATIONS, lanes=ARGON2_LANES, memory_cost=ARGON2_MEMORY_KIB
     )
-    with _ALONE:
+    with ARGON2_LOCK:
         return derivation.derive(password)

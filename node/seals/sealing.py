@@ -65,6 +65,9 @@ PASSPHRASE_BYTES_MAX = 1_024
 ARGON2_MEMORY_KIB = 64 * 1024
 ARGON2_ITERATIONS = 3
 ARGON2_LANES = 4
+ARGON2_LOCK = threading.Lock()
+"""Serialises Argon2. OpenSSL computes the lanes in threads whose number is set for the whole process, and two
+concurrent computations run out of memory or hang (seen with `cryptography` 50)."""
 
 
 class SealError(Exception):
@@ -450,7 +453,8 @@ def _passphrase_seal(passphrase: bytes, salt: bytes) -> Seal:
     derivation = Argon2id(
         salt=salt, length=SEAL_BYTES, iterations=ARGON2_ITERATIONS, lanes=ARGON2_LANES, memory_cost=ARGON2_MEMORY_KIB
     )
-    return Seal(SealTag.PASSPHRASE, derivation.derive(passphrase), salt)
+    with ARGON2_LOCK:
+        return Seal(SealTag.PASSPHRASE, derivation.derive(passphrase), salt)
 
 
 def _file_key(seal: Seal, header: bytes) -> bytes:

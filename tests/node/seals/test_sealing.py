@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
@@ -333,3 +335,15 @@ def test_nothing_shows_a_secret(data: Path, key_file: Path) -> None:
         assert repr(secret)[2:-1] not in text
         assert secret.hex() not in text
         assert secret not in on_disk
+
+
+def test_threads_can_derive_passphrase_seals_at_once():
+    """In a process of its own, because the failure is a deadlock in OpenSSL."""
+    program = """
+from concurrent.futures import ThreadPoolExecutor
+from keycluster.node.seals import sealing
+sealing.ARGON2_MEMORY_KIB = 256
+with ThreadPoolExecutor(4) as pool:
+    assert len({*pool.map(lambda _: sealing._passphrase_seal(b"passphrase", bytes(16)).secret, range(40))}) == 1
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=30)
