@@ -35,6 +35,11 @@ from keycluster.cluster.wire.hsm_facts import (
 )
 from keycluster.cluster.wire.hsm_rotation import Rotation
 
+ACCESS_KINDS: Final = (
+    FactKind.USER, FactKind.CRYPTO_USER, FactKind.REVOCATION, FactKind.KEY_SHARE, FactKind.KEY_DELETED,
+    FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3, FactKind.USER_OPTION,
+)  # fmt: skip
+"""The kinds of record that the officer may relay between members, besides client certificates. None holds a key."""
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 KMIP_OBJECT: Final = b"kmip/"

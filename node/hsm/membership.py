@@ -41,7 +41,7 @@ from keycluster.cluster.wire.hsm_officer import (
     UserStatus,
 )
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.facts import content_of, is_kmip_object, without_key
+from keycluster.node.hsm.facts import ACCESS_KINDS, content_of, is_kmip_object, without_key
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
@@ -55,11 +55,6 @@ from keycluster.node.hsm.token.interface import Token
 LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
 FACT_OVERHEAD_BYTES: Final = 512
 """Size charged for each record in a page, in addition to its content."""
-ACCESS_KINDS: Final = (
-    FactKind.USER, FactKind.CRYPTO_USER, FactKind.REVOCATION, FactKind.KEY_SHARE, FactKind.KEY_DELETED,
-    FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3, FactKind.USER_OPTION,
-)  # fmt: skip
-"""The kinds of record that the officer may relay between members, besides client certificates. None holds a key."""
 
 
 class MembershipCommands:

@@ -42,6 +42,11 @@ def remove(options: argparse.Namespace, output: Output) -> int:
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
+        if forget and officer.tenant.proposed is not None:
+            raise CommandFailed(
+                "an interrupted rotation could bring a forgotten member back: nothing was removed",
+                hint="leave out --forget until `keycluster hsm rotate` has completed",
+            )
         spread = await officer.remove(NodeId(options.node), force=force, progress=progress)
         if forget:
             officer.unconfirmed.pop(NodeId(options.node), None)

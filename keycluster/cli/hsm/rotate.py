@@ -44,9 +44,12 @@ EXPOSED_TEXT: Final = (
 )
 UNBEGUN_TEXT: Final = (
     "the interrupted rotation has not begun: begin it again with new shares. Keep the earlier ones until "
-    "`keycluster hsm backup verify` has opened the rotation's backup with the new ones"
+    "`keycluster hsm backup verify --decrypt` has opened the rotation's backup with the new ones"
 )
-UNCERTAIN_HINT: Final = "keep the new shares, and run the command again: it finds out whether the rotation has begun"
+EARLIER_ATTEMPT_TEXT: Final = (
+    "an EARLIER attempt has begun the rotation: keep its shares, because those of the last attempt open no backup"
+)
+UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds out whether the rotation has begun"
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
@@ -60,9 +63,7 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     session = OfficerSession(options)
     if options.new_passphrase_file is not None:
         session.change_passphrase(read_secret(options.new_passphrase_file, "New passphrase"))
-    session.run(lambda officer, _known, _environment: settle_proposal(officer, save=session.save))
-    if session.tenant.proposed is not None:
-        _say(output, UNBEGUN_TEXT)
+    _settle_interruption(output, session)
     if options.resume and not session.tenant.rotations:
         raise CommandFailed("there is no rotation to resume")
     if options.resume or session.tenant.is_rotating:
@@ -88,6 +89,13 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     lines.append(f"other copies of {options.tenant} are now useless: back it up again")
     value = {"Backup": {"File": str(options.backup), **backup_json(backup, fetched.content)}}
     return _report(output, session, progress, value, lines, exposed_to=progress.removed)
+
+
+def _settle_interruption(output: Output, session: OfficerSession) -> None:
+    if session.run(lambda officer, _known, _environment: settle_proposal(officer, save=session.save)):
+        _say(output, EARLIER_ATTEMPT_TEXT)
+    if session.tenant.proposed is not None:
+        _say(output, UNBEGUN_TEXT)
 
 
 def _write_survivors_tenant(options: argparse.Namespace, output: Output) -> int:

@@ -12,7 +12,7 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupBegun, BackupPart, BeginBackup, ReadBackup
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
-from keycluster.node.hsm.membership import ACCESS_KINDS
+from keycluster.node.hsm.facts import ACCESS_KINDS
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     Officer,

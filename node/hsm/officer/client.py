@@ -303,7 +303,8 @@ class Officer:
         responses = await self.ask_each(read_status, list(self.unconfirmed.values()))
         for node, status in list(responses.received.items()):
             if knows_own_removal(status) and not status.token_trouble:
-                del self.unconfirmed[node], responses.received[node]
+                del responses.received[node]
+                self._note_confirmed(node)
         return responses
 
     async def remove(
@@ -438,8 +439,13 @@ class Officer:
                 await link.ask(ChangeMember(record), Spread)
         except (LinkLost, HsmRefusal):
             return False
-        self.unconfirmed.pop(member.node, None)
+        self._note_confirmed(member.node)
         return True
+
+    def _note_confirmed(self, node: NodeId) -> None:
+        """Remembers a removal for as long as an interrupted rotation, which has older member records, can undo it."""
+        if self.tenant.proposed is None and all(member.node != node for member in self.members):
+            self.unconfirmed.pop(node, None)
 
 
 def removal_version(version: int) -> int:

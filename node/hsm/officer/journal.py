@@ -141,10 +141,14 @@ def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_
 
     A partial backup may lack everything since the last one at which all members responded and agreed.
     """
-    start = 0
     for place, entry in enumerate(entries):
-        if entry.event is Event.BACKUP:
-            start = max(place - entry.concurrent, 0) if entry.concurrent else place + 1
         if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():
-            return list(entries[start:])
+            if entry.event is Event.PARTIAL_BACKUP:
+                earlier = range(place - entry.concurrent)
+                if (full := max((each for each in earlier if entries[each].event is Event.BACKUP), default=-1)) < 0:
+                    return list(entries)
+            else:
+                full = place
+            concurrent = entries[full].concurrent
+            return list(entries[max(full - concurrent, 0) if concurrent else full + 1 :])
     return [entry for entry in entries if entry.time >= created_s]

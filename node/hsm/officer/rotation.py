@@ -3,7 +3,7 @@
 The functions raise `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -112,11 +112,13 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
         )
     if not serving:
         raise OfficerFailed("no member that would remain is serving: see `keycluster hsm status`")
-    serving.sort(key=lambda member: len(unreached_by(statuses[member.node])))
+    asked = {each.member for each in officer.tenant.proposed.attempts} if officer.tenant.proposed else set()
+    serving.sort(key=lambda member: (member.node not in asked, len(unreached_by(statuses[member.node]))))
     present = [member for member in serving if member.node not in unreached_by(statuses[serving[0].node])]
     absent = [member for member in kept if member not in present]
     if obstacle := absence_obstacle({member.node: member.az for member in absent}):
         raise OfficerFailed(obstacle)
+    _check_single_outcome(officer, asked - {present[0].node}, absent)
     states = await officer.ask_each(read_rotation, present)
     if states.missing:
         raise OfficerFailed("; ".join(f"{node}: {reason}" for node, reason in states.missing.items()))
@@ -129,6 +131,20 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
     return RotationPlan(
         generation, tuple(present), tuple(absent), removed, tuple(regions.values()), certificates, set_aside
     )
+
+
+def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence[HsmMember]) -> None:
+    """Raises `OfficerFailed` if members that got earlier attempts could still bring their peers to another CA."""
+    if living := sorted(asked & {member.node for member in officer.members}):
+        raise OfficerFailed(
+            f"{living[0]} may still accept the interrupted rotation, so it must begin this one, or be removed first: "
+            f"run `keycluster hsm remove {living[0]}`"
+        )
+    if asked and absent:
+        raise OfficerFailed(
+            f"{', '.join(member.node for member in absent)} may get the interrupted rotation from "
+            f"{', '.join(sorted(asked))}, and so must take part in this one, or be removed first"
+        )
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
@@ -219,14 +235,15 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
     return tuple(records)
 
 
-async def settle_proposal(officer: Officer, *, save: Save) -> None:
+async def settle_proposal(officer: Officer, *, save: Save) -> bool:
     """Finds out whether the cluster has accepted an interrupted `begin_rotation`, and if so updates the tenant.
 
-    Otherwise the proposal stays until a rotation has begun, since the request may still be in transit.
+    Otherwise the proposal stays until a rotation has begun, since the request may still be in transit. Returns whether
+    the cluster has accepted another attempt than the last.
     """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
-        return
+        return False
     candidates = [tenant.rotated(each.record, each.private_key) for each in reversed(proposed.attempts)]
     states = await officer.ask_each(read_rotation)
     obeyed = {state.ca for state in states.received.values()}
@@ -234,11 +251,13 @@ async def settle_proposal(officer: Officer, *, save: Save) -> None:
     if new := next((each for each in candidates if each.ca in obeyed), None):
         save(new)
         officer.use_tenant(new)
-    elif is_unconfirmed and states.missing:  # The member that was asked may have passed the rotation on.
+        return new is not candidates[0]
+    if is_unconfirmed and states.missing:  # The member that was asked may have passed the rotation on.
         silent = "; ".join(f"{node}: {reason}" for node, reason in states.missing.items())
         raise OfficerFailed(
             f"the interrupted rotation may have begun at members that don't respond ({silent}): start or remove them"
         )
+    return False
 
 
 async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
@@ -269,6 +288,9 @@ async def continue_rotation(
 ) -> RotationProgress:
     """Brings the last rotation's certificates and masking keys to every member that responds."""
     await officer.learn_members()
+    for node in [member.node for member in officer.members if member.node in officer.unconfirmed]:
+        progress(f"removing {node} again: the rotation's list of members is older than its removal")
+        await officer.remove(node, force=True)
     tenant, reasons = officer.tenant, dict[NodeId, str]()
     fewest, until = len(officer.members) + 1, 0.0
     while True:
@@ -327,7 +349,7 @@ async def _continue_at(officer: Officer, member: HsmMember, state: RotationState
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)
     took_part = {*officer.tenant.chain.rotations[-1].present} if officer.tenant.is_rotating else set()
-    awaited = took_part & {each.node for each in officer.members} - officer.unconfirmed.keys()
+    awaited = took_part & {each.node for each in officer.members}
     deadline = trio.current_time() + 3 * TRANSFER_S_MAX * len(officer.members)
     try:
         async with officer.link(member) as link:

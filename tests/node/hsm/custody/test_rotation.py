@@ -473,28 +473,48 @@ async def test_an_officer_that_is_interrupted_keeps_the_ca_that_the_cluster_obey
         assert saved[-1].ca == hsm.running[0].sharing.chain.ca
 
 
-async def test_a_second_attempt_keeps_the_ca_key_of_the_first(tmp_path, monkeypatch):
-    """The first request may still reach its member."""
+async def delayed_attempt(hsm, monkeypatch, saved):
+    """Returns the request of an attempt that has timed out. `saved` gets the tenant directory's versions."""
+    delayed, ask = [], OfficerLink.ask
+
+    async def delay(link, request, *arguments, **named):
+        if isinstance(request, BeginRotation):
+            delayed.append(request)
+            raise LinkLost("timed out")
+        return await ask(link, request, *arguments, **named)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(OfficerLink, "ask", delay)
+        with pytest.raises(LinkLost):
+            await begin(hsm, officer=Officer(saved[-1], hsm.members, environment=hsm.environment), save=saved.append)
+    return delayed[0]
+
+
+async def test_a_second_attempt_keeps_the_ca_key_and_the_member_of_the_first(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as hsm:
-        saved, delayed, ask = [hsm.tenant], [], OfficerLink.ask
-
-        async def delay(link, request, *arguments, **named):
-            if isinstance(request, BeginRotation):
-                delayed.append(request)
-                raise LinkLost("timed out")
-            return await ask(link, request, *arguments, **named)
-
-        with monkeypatch.context() as patched:
-            patched.setattr(OfficerLink, "ask", delay)
-            for _ in range(2):
-                with pytest.raises(LinkLost):
-                    await begin(
-                        hsm, officer=Officer(saved[-1], hsm.members, environment=hsm.environment), save=saved.append
-                    )
-        async with hsm.officer.link(hsm.members[0]) as link:
-            await link.ask(delayed[0], Done)
-        await settle_proposal(Officer(saved[-1], hsm.members, environment=hsm.environment), save=saved.append)
+        saved = [hsm.tenant]
+        first, _ = [await delayed_attempt(hsm, monkeypatch, saved) for _ in range(2)]
+        officer = Officer(saved[-1], hsm.members, environment=hsm.environment)
+        with pytest.raises(OfficerFailed, match="hsm-a may still accept the interrupted rotation"):
+            await begin(hsm, officer=officer, remove=["hsm-a"])
+        async with officer.link(hsm.members[0]) as link:
+            await link.ask(first, Done)
+        assert await settle_proposal(officer, save=saved.append)
         assert saved[-1].ca == hsm.running[0].sharing.chain.ca != hsm.tenant.ca
+
+
+async def test_an_attempt_that_takes_effect_late_does_not_undo_a_removal(tmp_path, monkeypatch):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        saved = [hsm.tenant]
+        request = await delayed_attempt(hsm, monkeypatch, saved)
+        officer = Officer(saved[-1], hsm.members, environment=hsm.environment)
+        await officer.remove("hsm-c", force=True)
+        await hsm.running[0].sharing.adopt([request.rotation, *request.members, request.recovery_key])
+        await hsm.until(lambda: "hsm-c" in hsm.running[1].sharing.azs())
+        await settle_proposal(officer, save=saved.append)
+        progress = await continue_rotation(officer, environment=hsm.environment)
+        assert (progress.is_complete, progress.removed) == (True, ("hsm-c",))
+        assert "hsm-c" not in hsm.running[0].sharing.azs()
 
 
 async def test_of_two_concurrent_attempts_only_one_is_acknowledged(tmp_path):

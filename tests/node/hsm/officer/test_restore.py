@@ -233,6 +233,8 @@ def test_the_journal_orders_by_position_and_otherwise_by_time():
     assert entries_after(entries, backup_id=b"\2", created_s=5) == [before]
     entries[1] = JournalEntry(2, Event.BACKUP, "01", concurrent=1)
     assert entries_after(entries, backup_id=b"\1", created_s=5) == entries
+    overtaken = [before, JournalEntry(2, Event.BACKUP, "01"), JournalEntry(3, Event.PARTIAL_BACKUP, "02", concurrent=2)]
+    assert entries_after(overtaken, backup_id=b"\2", created_s=5) == overtaken
 
 
 async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(tmp_path):
