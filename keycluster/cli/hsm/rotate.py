@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, read_secret
+from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, read_secret, warn
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import new_recovery_key
 from keycluster.cli.hsm.backups import backup_json, backup_lines, check_shares_place, new_backup_file, write_backup_file
@@ -93,7 +93,7 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
 
 def _settle_interruption(output: Output, session: OfficerSession) -> None:
     if session.run(lambda officer, _known, _environment: settle_proposal(officer, save=session.save)):
-        _say(output, EARLIER_ATTEMPT_TEXT)
+        warn(EARLIER_ATTEMPT_TEXT)
     if session.tenant.proposed is not None:
         _say(output, UNBEGUN_TEXT)
 

@@ -80,6 +80,11 @@ async def join_cluster(
 
     Raises `OfficerFailed`, `SealError`, `TokenError` or `LinkLost`.
     """
+    if officer.tenant.proposed is not None:
+        raise OfficerFailed(
+            "an interrupted rotation may still take effect, and would erase a new member with its updates: first "
+            "remove any lost members, and complete `keycluster hsm rotate`"
+        )
     with locked(config, environment):
         seal, secrets = await environment.disk.run(partial(begin_member, config, officer.tenant, environment))
         async with officer.any_link(besides=config.node) as link:

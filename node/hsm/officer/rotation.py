@@ -117,6 +117,8 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
     present = [member for member in serving if member.node not in unreached_by(statuses[serving[0].node])]
     absent = [member for member in kept if member not in present]
     if obstacle := absence_obstacle({member.node: member.az for member in absent}):
+        if (first := present[0].node) in asked and any(member in absent for member in serving):
+            obstacle = f"{first} got the interrupted rotation, but is cut off from its peers: reconnect or remove it"
         raise OfficerFailed(obstacle)
     _check_single_outcome(officer, asked - {present[0].node}, absent)
     states = await officer.ask_each(read_rotation, present)
@@ -353,6 +355,10 @@ async def _continue_at(officer: Officer, member: HsmMember, state: RotationState
     deadline = trio.current_time() + 3 * TRANSFER_S_MAX * len(officer.members)
     try:
         async with officer.link(member) as link:
+            listed = {each.node for each in (await read_status(link)).members if not each.is_removed}
+            if stale := sorted(listed & officer.member_records.keys() - {each.node for each in officer.members}):
+                # It would give them the new masking keys.
+                return f"it hasn't learnt of the removal of {stale[0]}: run `keycluster hsm remove {stale[0]}` again"
             await link.ask(ContinueRotation(certificate, tuple(sorted(awaited))), Done, deadline=deadline)
     except (LinkLost, HsmRefusal) as error:
         return str(error)

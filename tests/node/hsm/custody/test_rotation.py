@@ -16,6 +16,7 @@ from keycluster.cluster.wire.hsm import (
     Encrypt,
     HsmCode,
     HsmRefusal,
+    Spread,
 )
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import BeginBackup
@@ -515,6 +516,29 @@ async def test_an_attempt_that_takes_effect_late_does_not_undo_a_removal(tmp_pat
         progress = await continue_rotation(officer, environment=hsm.environment)
         assert (progress.is_complete, progress.removed) == (True, ("hsm-c",))
         assert "hsm-c" not in hsm.running[0].sharing.azs()
+
+
+async def test_nobody_joins_while_an_attempt_is_pending(tmp_path, monkeypatch):
+    async with hsm_cluster(tmp_path) as hsm:
+        saved = [hsm.tenant]
+        await delayed_attempt(hsm, monkeypatch, saved)
+        hsm.tenant = saved[-1]
+        with pytest.raises(OfficerFailed, match="an interrupted rotation may still take effect"):
+            await hsm.add("c")
+
+
+async def test_a_member_that_has_missed_a_removal_distributes_no_masking_keys(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        async with hsm.link(0):
+            officer = await begin(hsm)
+        await hsm.until(lambda: all(node.sharing.chain.generation for node in hsm.running.values()))
+        await hsm.cut(0, 1)
+        await hsm.cut(1, 2)
+        async with officer.link(hsm.members[1]) as link:
+            await link.ask(ChangeMember(officer._removal(hsm.members[2])), Spread)
+        progress = await continue_rotation(officer, environment=hsm.environment, patience_s=0.5)
+        assert "hasn't learnt of the removal of hsm-c" in progress.waiting["hsm-a"]
+        assert hsm.running[2].sharing.held_generation == 0
 
 
 async def test_of_two_concurrent_attempts_only_one_is_acknowledged(tmp_path):
