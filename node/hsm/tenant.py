@@ -234,6 +234,13 @@ def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
         disk.replace(folder / CA_NAME, content)
 
 
+def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
+    """Copies `officer.sealed` before a restore drops an interrupted rotation's CA. Returns the copy's path."""
+    path = folder / f"{OFFICER_NAME}.before-restore"
+    disk.replace(path, disk.read(folder / OFFICER_NAME) or b"")
+    return path
+
+
 def copy_client_certificates(source: Path, target: Path, *, disk: Disk) -> None:
     """Copies the certificates of issued clients from one tenant directory to another."""
     for name in (name for name in disk.list(source / CLIENTS_NAME) if name.endswith(".pem")):

@@ -58,6 +58,7 @@ from keycluster.node.hsm.tenant import (
     KnownCluster,
     Tenant,
     has_tenant,
+    keep_sealed_copy,
     read_known,
     update_tenant,
     write_ca,
@@ -218,6 +219,9 @@ def restore(options: argparse.Namespace, output: Output) -> None:
         known = read_known(directory, disk=disk)
         await check_cluster_is_lost(config, plan, known.members, environment=environment)
         settled = replace(plan.current_tenant, proposed=None, is_rotating=False)  # A restore ends any rotation.
+        if tenant is not None and tenant.proposed is not None:
+            copy = keep_sealed_copy(directory, disk=disk)
+            warn(f"old members may obey the CA of an interrupted rotation: {copy} keeps its key")
         if settled != tenant:
             write = write_tenant if tenant is None else update_tenant
             write(directory, settled, passphrase.encode(), disk=disk, entropy=environment.entropy)

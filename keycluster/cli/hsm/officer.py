@@ -42,9 +42,9 @@ def remove(options: argparse.Namespace, output: Output) -> int:
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
-        if forget and officer.tenant.proposed is not None:
+        if forget and (officer.tenant.proposed is not None or officer.tenant.is_rotating):
             raise CommandFailed(
-                "an interrupted rotation could bring a forgotten member back: nothing was removed",
+                "an unfinished rotation could give a forgotten member its keys: nothing was removed",
                 hint="leave out --forget until `keycluster hsm rotate` has completed",
             )
         spread = await officer.remove(NodeId(options.node), force=force, progress=progress)

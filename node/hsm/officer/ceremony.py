@@ -26,7 +26,7 @@ from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, 
 from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.facts import RecordSigner, content_of, supersedes
-from keycluster.node.hsm.officer.client import Officer, OfficerFailed, custody_records
+from keycluster.node.hsm.officer.client import Officer, OfficerFailed, custody_records, read_status
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.state.record_store import StoreUpdate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -80,11 +80,7 @@ async def join_cluster(
 
     Raises `OfficerFailed`, `SealError`, `TokenError` or `LinkLost`.
     """
-    if officer.tenant.proposed is not None:
-        raise OfficerFailed(
-            "an interrupted rotation may still take effect, and would erase a new member with its updates: first "
-            "remove any lost members, and complete `keycluster hsm rotate`"
-        )
+    await _check_no_attempt_can_begin(officer)
     with locked(config, environment):
         seal, secrets = await environment.disk.run(partial(begin_member, config, officer.tenant, environment))
         async with officer.any_link(besides=config.node) as link:
@@ -111,6 +107,20 @@ async def join_cluster(
             officer.note_members([*known, record])
         await environment.disk.run(partial(finish_member, config, seal, secrets, environment))
     return as_member(config, secrets)
+
+
+async def _check_no_attempt_can_begin(officer: Officer) -> None:
+    """Raises `OfficerFailed` unless all members have removed those that got an interrupted rotation."""
+    if officer.tenant.proposed is None:
+        return
+    asked = {each.member for each in officer.tenant.proposed.attempts}
+    statuses = await officer.ask_living(read_status)
+    listed = {each.node for status in statuses.received.values() for each in status.members if not each.is_removed}
+    if statuses.missing or asked & listed:
+        raise OfficerFailed(
+            "an interrupted rotation may still take effect, and would erase a new member with its updates: first "
+            "remove any lost members, and complete `keycluster hsm rotate`"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,7 +117,7 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
     present = [member for member in serving if member.node not in unreached_by(statuses[serving[0].node])]
     absent = [member for member in kept if member not in present]
     if obstacle := absence_obstacle({member.node: member.az for member in absent}):
-        if (first := present[0].node) in asked and any(member in absent for member in serving):
+        if (first := present[0].node) in asked and len(present) == 1 < len(serving):
             obstacle = f"{first} got the interrupted rotation, but is cut off from its peers: reconnect or remove it"
         raise OfficerFailed(obstacle)
     _check_single_outcome(officer, asked - {present[0].node}, absent)

@@ -21,7 +21,7 @@ from keycluster.node.hsm.officer.journal import Event, JournalEntry, append_entr
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
 from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
-from tests.support.node.hsm.custody import quorum_of, require_two_of_three
+from tests.support.node.hsm.custody import begin, quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.node.hsm.rotations import (
     LATER,
@@ -91,6 +91,25 @@ async def test_a_command_does_not_overwrite_the_ca_of_a_rotation_that_began_mean
     with pytest.raises(OfficerFailed, match="another command has changed"):
         second.save(second.tenant)
     assert OfficerSession(options).tenant.is_rotating
+
+
+async def test_an_unfinished_rotation_loses_no_removal_and_no_ca_key(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members") as cluster:
+        create_tenant_directory(cluster)
+        await hsm(f"backup new-key --shares 1/1 --shares-to shares {TENANT}")
+        await hsm(f"backup create one {TENANT}")
+        saved = []
+        await begin(cluster, save=saved.append)
+        create_tenant_directory(cluster, "rotating")
+        assert "nothing was removed" in await hsm(
+            "remove hsm-b --forget --tenant rotating --passphrase-file passphrase", 1
+        )
+    create_tenant_directory(cluster, "interrupted", next(each for each in saved if each.proposed))
+    before = read("interrupted/officer.sealed")
+    write("new.toml", CONFIG.format(name="new", address=free_address()))
+    words = "--shares-file shares/share-1.txt --tenant interrupted --passphrase-file passphrase"
+    assert "before-restore keeps its key" in await hsm(f"restore one --config new.toml {words}")
+    assert read("interrupted/officer.sealed.before-restore") == before
 
 
 async def test_backup_and_restore(tmp_path, hsm):
