@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cli.audit import usage_command
+from keycluster.cli.audit import usage_sources
 from keycluster.cli.main import main
 from keycluster.client.endpoints import Credentials
 from keycluster.cluster.schema.keys.records import KeyState, load_key
@@ -265,7 +265,7 @@ def test_a_month_is_what_clients_counted(
     monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 8.0)  # Simulated seconds cost real time too.
     folders = tmp_path / "n1", tmp_path / "n2"
     customers = in_region(body)
-    monkeypatch.setattr(usage_command, "datetime", Later)
+    monkeypatch.setattr(usage_sources, "datetime", Later)
     for account, customer in customers.items():
         assert main(["usage", *map(str, folders), "--account", account, "--month", MONTH, "--json"]) == 0
         usage = json.loads(capsys.readouterr().out)
