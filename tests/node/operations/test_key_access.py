@@ -166,7 +166,10 @@ def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch):
         after = world.matrix(key)
         for at in before.keys() & after.keys():
             if at in changes:
-                assert changes[at]["Decision"]["Access"] == after[at]["Access"], (seed, at)
+                decision = changes[at]["Decision"]
+                # Only the preview marks an allowed session whose own policies begin to count.
+                is_limited = any("session's own policies" in one["Text"] for one in decision.get("Conditions", ()))
+                assert ("allowed" if is_limited else decision["Access"]) == after[at]["Access"], (seed, at)
             elif at[0] != "*":  # It stands for other accounts in each policy.
                 assert before[at]["Access"] == after[at]["Access"], (seed, at)
         assert all(one.get("Conditions") for one in after.values() if one["Access"] == "conditional"), seed
