@@ -506,15 +506,15 @@ class Dispatch:
     def _check_room(self, route: Route, caller: Caller) -> None:
         """Rejects a request if there is no space for its audit record.
 
-        Operators may exceed the spool's limits, so that they can repair it. If no record can be written at all, they
-        can only ask for the status.
+        Operators may exceed the spool's limits and use the disk's reserve, so that they can repair it and take a
+        backup. If no record can be written at all, they can only ask for the status.
         """
         plane = route.operation.plane
         if plane is not Plane.OPERATOR:
             refusal = self._room.refusal(caller.account, is_change=plane is Plane.WRITE)
             if refusal:
                 raise route.unavailable(refusal)
-        elif self._room.trouble and route.name != STATUS:
+        elif self._room.is_failing and route.name != STATUS:
             raise ThrottlingException(self._room.trouble)  # Unlike an internal error, it says that nothing was changed.
 
     def _check_serving(self, waiting: PendingRequest) -> None:

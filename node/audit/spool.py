@@ -19,7 +19,7 @@ import trio
 
 from keycluster.cluster.environment import Disk
 from keycluster.node.audit.frames import encode_frame, parse_segment_name, segment_name
-from keycluster.node.audit.spool_capacity import SpoolCapacity
+from keycluster.node.audit.spool_capacity import DISK_FULL_TEXT, SpoolCapacity
 
 SEGMENT_BYTES_MAX: Final = 16 << 20
 EARLIER: Final = "earlier lives"
@@ -39,7 +39,6 @@ FREE_BYTES_MIN: Final = 64 << 20
 """Free disk space that is reserved for Raft."""
 HUNG_TEXT: Final = "The disk for this node's audit records isn't responding. Try another node of the region."
 FAILED_TEXT: Final = "This node's audit records can't be written at the moment. Try another node of the region."
-DISK_FULL_TEXT: Final = "The disk for this node's audit records is full. Try another node of the region."
 
 Judged = Callable[[str], None]
 """A callback after a sync. It receives the error message, or "" if the records are on disk."""

@@ -18,6 +18,8 @@ CONTROL_PART: Final = 10
 
 FULL_TEXT: Final = "This node has no space for more audit records at the moment. Try another node of the region."
 ACCOUNT_TEXT: Final = "Too many of the account's audit records are awaiting delivery. Try another node of the region."
+DISK_FULL_TEXT: Final = "The disk for this node's audit records is full. Try another node of the region."
+"""The disk is down to its reserve, which only operators' calls may use. Records can still be written."""
 
 _TOLD: Final = "all spools"
 _SMALL: Final = "accounts within their shares"
@@ -36,7 +38,7 @@ class SpoolCapacity:
         self._segments: dict[str, Counter[str]] = {}
         self.total = 0
         self.trouble = ""
-        """The reason why no record can be written for any account, or ""."""
+        """The reason why no account's requests can be served, or ""."""
         self.is_tight = False
         """Whether the spool may be too full or unwritable for some request. If not, callers can skip `refusal`."""
 
@@ -44,6 +46,11 @@ class SpoolCapacity:
     def data_max(self) -> int:
         """The spool size above which only writes are accepted."""
         return self._data_max
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether writes fail or hang, so that not even an operator's call can be recorded."""
+        return self.trouble not in ("", DISK_FULL_TEXT)
 
     def take(self, segment: str, account: str, size: int) -> None:
         """Charges `size` bytes in a segment to an account."""

@@ -327,6 +327,7 @@ async def test_disks(tmp_path):
         assert patient.output.startswith(
             "us-east-1 does not serve: n0: The disk for this node's audit records is full\n"
         )
+        await patient.run("access-key list --timeout 3")  # Operators may use the disk's reserve.
         disk.free_bytes = 0
         await patient.finds("disks", "No space left on device")
         await patient.run("status", status=1)
@@ -365,6 +366,17 @@ async def test_an_earlier_connection_writes_nothing_once_records_cant_be_written
             await client.set_public_address(url="https://unaudited.example", timeout=1)
         disk.free_bytes = 1 << 40
         assert (await client.list_nodes()).public_address is None
+
+
+async def test_a_script_doesnt_remove_a_running_node_whose_spool_fails(tmp_path):
+    disk = SmallDisk()
+    environments = {"n2": replace(real_environment(), audit_disk=disk)}
+    async with patient_region(tmp_path, azs="abc", environments=environments) as patient:
+        disk.free_bytes = 0
+        await patient.finds("disks", "No space left on device")
+        await patient.run("node remove n2 --timeout 3", status=1)
+        assert "accept the loss with --yes" in patient.errors
+        disk.free_bytes = 1 << 40
 
 
 async def test_upgrade(tmp_path):

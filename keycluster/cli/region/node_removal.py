@@ -27,7 +27,7 @@ class Loss:
 
     text: str
     is_avoidable: bool = False
-    """Whether the node is running, and will deliver the records once its object store works."""
+    """Whether the node is running, and will deliver the records once its spool and its object store work."""
 
 
 def check_records(options: argparse.Namespace, output: Output) -> None:
@@ -62,7 +62,7 @@ def is_drained(status: "NodeStatusResponse", node: str) -> bool | None:
 
 
 async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None:
-    from keycluster.client.errors import KeyclusterError
+    from keycluster.client.errors import KeyclusterError, KmsError
 
     status = await client.node_status(timeout=timeout_s)
     member = next((member for member in status.members if member.node_id == node), None)
@@ -82,7 +82,8 @@ async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None
         return await _deliver(client, node, min(timeout_s, ASK_S_MAX))
     except (KeyclusterError, ValueError) as error:
         return Loss(
-            f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost"
+            f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost",
+            is_avoidable=isinstance(error, KmsError),  # It has responded, so it is running.
         )
 
 
