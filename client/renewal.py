@@ -46,7 +46,7 @@ CHECK_SECONDS: Final = 10.0
 """The interval for reading the endpoints file and the machine's clock. The event loop's clock stops while the machine
 is suspended."""
 STALE_SECONDS_MAX: Final = 5.0
-"""The time for which an opening client retries a changed file during an outage, before it uses its old credentials."""
+"""The longest that an opening client's calls wait for newer credentials, before they use the old ones."""
 RENEW_AFTER_SECONDS_MIN: Final = 1.0
 RENEWALS_PER_CALL_MAX: Final = 2
 REJECTIONS: Final = (errors.UnrecognizedClientException, errors.InvalidSignatureException, errors.ExpiredTokenException)
@@ -77,7 +77,8 @@ class RenewingRegion(Region):
     """The time of the next renewal, on the machine's clock."""
     _next_check = 0.0
     _is_stale = False
-    """Whether calls must wait until the endpoints file has been read again."""
+    """Whether calls must wait until the endpoints file has been read again, but no longer than `_stale_until`."""
+    _stale_until = 0.0
     _started = _finished = 0
     _failure: errors.KeyclusterError | None = None
     """The error of the last fetch."""
@@ -93,6 +94,7 @@ class RenewingRegion(Region):
             source = self._source = following.source
             self._pool = self._pool.for_credentials(source if isinstance(source, Credentials) else Credentials("", ""))
         self._is_stale = abs(now - following.checked_at) > CHECK_SECONDS
+        self._stale_until = self._clock() + STALE_SECONDS_MAX
         self._next_check = now if self._is_stale else following.checked_at + CHECK_SECONDS
         self._new_event = runtime.new_event
         self._wake, self._fetched = runtime.new_event(), runtime.new_event()
@@ -147,12 +149,13 @@ class RenewingRegion(Region):
             tries.move_to(self._pool)
 
     async def _until_checked(self, tries: RetryState) -> None:
-        """Waits until the file's current content has been tried. Raises if the call's time runs out."""
-        with anyio.CancelScope(deadline=min(tries.deadline, tries.gives_up_at)):
+        """Waits until the file's current content has been tried. Raises if the call's time runs out first."""
+        deadline = min(tries.deadline, tries.gives_up_at)
+        with anyio.CancelScope(deadline=min(deadline, self._stale_until)):
             while self._is_stale:
                 self._task_group()  # Raises if the client has been closed.
                 await self._fetched.wait()
-        if self._is_stale:
+        if self._is_stale and deadline <= self._stale_until:
             raise self._timed_out()
 
     async def _is_renewed(self, tries: RetryState) -> bool:
@@ -185,7 +188,6 @@ class RenewingRegion(Region):
 
     async def _keep_renewing(self) -> None:
         now, retry_seconds = self._environment.machine_seconds, 0.0
-        stale_until = now() + STALE_SECONDS_MAX
         try:
             while True:
                 # A client without credentials, as in a fallback region, fetches them only for a call.
@@ -194,7 +196,8 @@ class RenewingRegion(Region):
                     await self._wake.wait()
                 is_needed, self._wake = self._wake.is_set() or now() >= self._due, self._new_event()
                 self._started += 1
-                outcome = await self._renew(is_needed=is_needed, may_wait=self._is_stale and now() < stale_until)
+                may_wait = self._is_stale and self._clock() < self._stale_until
+                outcome = await self._renew(is_needed=is_needed, may_wait=may_wait)
                 self._finished, self._next_check = self._finished + 1, now() + CHECK_SECONDS
                 if outcome is not _Outcome.WAITING:
                     self._is_stale, self._following.checked_at = False, now()

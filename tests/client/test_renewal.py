@@ -300,10 +300,17 @@ def test_a_reopened_client_renews_before_its_first_call_if_that_is_due(run, regi
     run(main)
 
 
-def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of, clock, monkeypatch):
+class Hanging(Source):
+    async def fetch(self, sts):
+        self.fetches += 1
+        await anyio.sleep_forever()
+
+
+@pytest.mark.parametrize("source", [Source(errors.NodesUnreachable("away")), Hanging()], ids=["fails", "hangs"])
+def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of, clock, monkeypatch, source):
     class Moved(Source):
         async def _reload(self):
-            return Source(errors.NodesUnreachable("away"))
+            return source
 
     monkeypatch.setattr(renewal, "STALE_SECONDS_MAX", 0.2)
 
@@ -319,11 +326,6 @@ def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of
 
 
 def test_closing_ends_a_call_that_waits_for_credentials(run, region_of):
-    class Hanging(Source):
-        async def fetch(self, sts):
-            self.fetches += 1
-            await anyio.sleep_forever()
-
     async def main():
         async with region_of(1) as region, anyio.create_task_group() as group:
             client = client_of(region, source := Hanging(), timeout=100)
