@@ -6,17 +6,20 @@ never shows a traceback.
 """
 
 import argparse
+import errno
 import io
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.linux_only import check_system
 from keycluster.cli.parser import Parser
 from keycluster.cli.tree import build_parser
+from keycluster.client import system
 
 INTERRUPTED: Final = 130  # As in shells: 128 plus the number of SIGINT.
 
@@ -40,8 +43,8 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
         options = build_parser().parse_args(words)
         failed, output = int(options.failed), Output(json=options.json)
         check_system(options)
-        _drop_root(options)
-        status: int | None = options.run(options, output)
+        with _without_root(options):
+            status: int | None = options.run(options, output)
         if sys.stdout is not None:
             sys.stdout.flush()
     except CommandFailed as failure:
@@ -63,13 +66,23 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
     return status or 0
 
 
-def _drop_root(options: argparse.Namespace) -> None:
-    """Keeps every server command from using, as root, a configuration that a node can edit."""
-    given = vars(options)
-    if given.get("needs_linux") and given.get("config") and not given.get("drops_root_itself"):
+@contextmanager
+def _without_root(options: argparse.Namespace) -> Iterator[None]:
+    """Keeps every command from using, as root, a configuration that a node can edit, and explains what that denies."""
+    given, is_dropped = vars(options), False
+    if system.PLATFORM == "linux" and given.get("config") and not given.get("drops_root_itself"):
         from keycluster.cli.common.users import become_service_user  # Other systems lack its modules.
 
-        become_service_user(options.config)
+        is_dropped = become_service_user(options.config)
+    try:
+        yield
+    except (CommandFailed, PermissionError) as error:
+        if not is_dropped or os.strerror(errno.EACCES) not in str(error):
+            raise
+        failure = error if isinstance(error, CommandFailed) else CommandFailed(reason(error))
+        cause = f"the command runs as user {os.getuid()}, who owns a part of {options.config}"
+        failure.hint = "; ".join(filter(None, (f"{cause}, so name files that this user can use", failure.hint)))
+        raise failure from None
 
 
 def _discard_output() -> None:

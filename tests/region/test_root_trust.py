@@ -187,7 +187,8 @@ def test_root_runs_seals_only_as_the_user_who_can_edit_them(machine: SetupMachin
 
 @needs_root
 @pytest.mark.parametrize(
-    "words", ["region init", "node join", "node run", "region recover", "region restore x", "hsm run", "hsm init"]
+    "words",
+    ["region init", "node join", "node run", "node ready", "region recover", "region restore x", "hsm run", "hsm init"],
 )
 @pytest.mark.parametrize("owner", [NODE, OTHER])
 def test_root_reads_a_service_users_configuration_as_that_user(machine: SetupMachine, words: str, owner: int) -> None:
@@ -217,11 +218,29 @@ def test_config_check_warns_of_a_drop_in_that_systemd_would_follow_as_root(
     (drop_ins / "override.conf").write_text(
         f"[Service]\nEnvironmentFile = -{machine.config.parent}/environment\nEnvironmentFile=/etc/hostname\n"
         f"# EnvironmentFile={machine.config}\nLoadCredentialEncrypted=seal.cred:{machine.config.parent}/seal.cred\n"
+        f"StandardError=append:{machine.config.parent}/log\nEnvironmentFile=\\\n# a comment\n  {machine.config}\n"
+        "EnvironmentFile=%E/keycluster/more\n"
     )
+    (drop_ins / "unreadable.conf").mkdir()
     monkeypatch.setattr(units, "service_user_ids", lambda: {NODE})
-    first, second = (finding.text for finding in units.check_units(machine.directory))
-    assert f"override.conf: systemd reads {machine.config.parent}/environment as root" in first
+    first, second, log, continued, specifier, unreadable = (
+        finding.text for finding in units.check_units(machine.directory)
+    )
+    assert f"override.conf: systemd opens {machine.config.parent}/environment as root" in first
     assert "seal.cred as root" in second
+    assert "/log as root" in log
+    assert f"{machine.config} as root" in continued
+    assert "%E/keycluster/more" in specifier
+    assert "unreadable.conf names: Is a directory" in unreadable
+
+
+@needs_root
+def test_root_is_told_that_it_has_become_the_nodes_user(machine: SetupMachine) -> None:
+    machine.run(*machine.create)
+    hand_over(machine.config.parent)
+    (token := machine.directory / "token").touch(0o600)
+    errors = as_root(machine, "node", "join", "--config", machine.config, "--token-file", token).stderr
+    assert f"the command runs as user {NODE}" in errors, errors
 
 
 @needs_root

@@ -120,8 +120,9 @@ def service_user_ids() -> set[int]:
     return ids - {0}
 
 
-def become_service_user(config: Path) -> None:
-    """If this process is root and a service's user owns a part of the path, permanently becomes that user.
+def become_service_user(config: Path) -> bool:
+    """If this process is root and a service's user owns a part of the path, permanently becomes that user. Returns
+    whether it did.
 
     A compromised node could otherwise name a seal program, a module or a directory for root to use. Files of other
     users, such as one that is mounted into a container, are trusted. Raises CommandFailed.
@@ -130,6 +131,8 @@ def become_service_user(config: Path) -> None:
         ids = service_user_ids()
         if owned := next((entry for entry in path_entries(config) if entry.st_uid in ids), None):
             _become_reader(Identity.of_owner(owned), config)
+            return True
+    return False
 
 
 def _become_reader(user: Identity, path: Path) -> None:
