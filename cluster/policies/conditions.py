@@ -258,13 +258,9 @@ class ConditionReader:
     def __init__(self, *, on_key: bool, has_variables: bool, reading: Meter) -> None:
         """`on_key` is true for a key policy."""
         self._on_key = on_key
-        self._has_variables = has_variables
+        self.has_variables = has_variables
         self._reading = reading
         self._searches = 0
-
-    def for_one_statement(self) -> "ConditionReader":
-        """Returns a reader whose searches don't count towards the policy's `SEARCHES_MAX`."""
-        return ConditionReader(on_key=self._on_key, has_variables=self._has_variables, reading=self._reading)
 
     def variables(self, keys: StatementKeys, *, is_negated: bool) -> FindKey | None:
         """Returns the lookup of policy variables, or None if the policy's language version has none.
@@ -272,7 +268,7 @@ class ConditionReader:
         A string whose variable has neither a value nor a default matches nothing. `is_negated` says that the statement
         then matches more.
         """
-        if not self._has_variables:
+        if not self.has_variables:
             return None
         return lambda name, has_default: keys.find(name, fails_if_absent=not (is_negated or has_default))
 

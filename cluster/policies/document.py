@@ -8,15 +8,17 @@ Sources: IAM User Guide, "Grammar of the IAM JSON policy language"; AWS KMS deve
 """
 
 import re
-from collections.abc import Set
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from keycluster.cluster.policies import strict_json
+from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import (
     ACTION_CHARACTERS,
     ORDINARY_CHARACTERS,
@@ -35,8 +37,8 @@ from keycluster.cluster.policies.conditions import (
     as_written,
 )
 from keycluster.cluster.policies.elements import (
+    GET_RESOURCES,
     READ_LIST_STEPS,
-    TAGGING,
     ElementMalformed,
     check_resources,
     condition_values,
@@ -150,6 +152,26 @@ class Statement(Struct, frozen=True, gc=False):
     def has_own_actions(self) -> bool:
         """False if all of its actions belong to other services, so that no request can match it."""
         return self.actions is not NOTHING or self.are_actions_excluded
+
+
+class LazyTests(Struct, frozen=True, gc=False):
+    """The resources and conditions of a statement that can match only the tagging API.
+
+    Releases without that API have stored such statements unchecked. So each decision that needs one compiles it, within
+    that decision's budget, and other requests pay nothing for it. If it is invalid, an Allow never matches, and a Deny
+    always does.
+    """
+
+    read: Callable[[Meter], Statement]
+    """Compiles the statement. Raises ValueError or OverBudget."""
+    is_deny: bool
+
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:
+        try:
+            tests = self.read(meter).tests
+        except ValueError:
+            return self.is_deny
+        return all(test.holds(question, meter) for test in tests)
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,25 +423,22 @@ class _Reader:
             if not actions and "Action" in statement:
                 return self._of_other_services(statement, reader)
             keys.other_services = other_services
-            if "Action" in statement and all(action.lower().startswith(TAGGING) for action in actions):
-                return self._of_tagging(statement, actions, keys, reader)
-        return self._evaluated(statement, actions, keys, named, reader)
+            if "Action" in statement and actions == (GET_RESOURCES,):
+                return self._of_tagging(statement, other_services, reader)
+        return self.evaluated(statement, actions, keys, named, reader)
 
     def _of_tagging(
-        self, statement: dict[str, Any], actions: tuple[str, ...], keys: StatementKeys, reader: ConditionReader
+        self, statement: dict[str, Any], other_services: frozenset[str], reader: ConditionReader
     ) -> Statement:
-        """Reads a statement that can match only the tagging API, and rejects nothing but its syntax.
+        """Checks only the syntax of a statement that can match only the tagging API, and leaves the rest for later."""
+        checked = self._of_other_services(statement, reader)
+        actions = self._actions.get((GET_RESOURCES,)) or self._read_actions((GET_RESOURCES,))
+        if "Condition" not in statement and statement.get("Resource") in ("*", ["*"]):
+            return replace(checked, actions=actions)
+        read = partial(_read_tagging, statement, self._version, other_services, reader.has_variables)
+        return replace(checked, actions=actions, tests=(LazyTests(read, checked.is_deny),), is_static=False)
 
-        Releases without that API have stored such statements unchecked. If one can't be evaluated, an Allow never
-        matches, and a Deny always does.
-        """
-        unmatched = self._of_other_services(statement, reader)
-        try:
-            return self._evaluated(statement, actions, keys, _NOBODY, reader.for_one_statement())
-        except ValueError:
-            return replace(unmatched, actions=self._actions[actions]) if unmatched.is_deny else unmatched
-
-    def _evaluated(
+    def evaluated(
         self,
         statement: dict[str, Any],
         actions: tuple[str, ...],
@@ -474,7 +493,10 @@ class _Reader:
     def _read_actions(self, actions: tuple[str, ...]) -> Matcher:
         if not actions and self._is_extended_identity:  # A NotAction that lists only other services' actions.
             return NOTHING
-        self._reading.spend(READ_LIST_STEPS + READ_ACTION_STEPS * len(actions) + legacy_steps(actions, self._reading))
+        # Earlier releases stored the tagging API's actions without this charge.
+        charged = len(actions) - (self._is_extended_identity and actions[-1] == GET_RESOURCES)
+        if charged or not actions:
+            self._reading.spend(READ_LIST_STEPS + READ_ACTION_STEPS * charged + legacy_steps(actions, self._reading))
         matcher = self._actions[actions] = read_actions(actions, self._reading)
         return matcher
 
@@ -501,6 +523,19 @@ class _Reader:
         if "Resource" in statement or "NotResource" in statement:
             self._element = "NotResource" if "NotResource" in statement else "Resource"
             raise ElementMalformed("Has prohibited field Resource.")
+
+
+def _read_tagging(
+    statement: dict[str, Any], version: int, other_services: frozenset[str], has_variables: bool, meter: Meter
+) -> Statement:
+    meter.spend(READ_STATEMENT_STEPS)
+    keys = StatementKeys(
+        version, statement["Effect"] == "Allow", other_services=other_services, has_session_claims=True
+    )
+    conditions = ConditionReader(on_key=False, has_variables=has_variables, reading=meter)
+    return _Reader(PolicyKind.IDENTITY, meter, version).evaluated(
+        statement, (GET_RESOURCES,), keys, _NOBODY, conditions
+    )
 
 
 def _unknown(value: Any, known: Set[str]) -> str:

@@ -37,13 +37,14 @@ _USUAL_ARN: Final = re.compile(
     rf"|arn:(?:{_PARTITION.pattern}):iam::(?:{_ACCOUNT.pattern}):(?:user|role)/[^$]*"
 )
 """A fast path: an ARN that matches this passes all checks of `_resource`, in a third of the time."""
-_TRAIL_ACTIONS: Final[tuple[str, ...]] = (
-    "cloudtrail:describetrails",
-    "cloudtrail:listpublickeys",
-    "cloudtrail:lookupevents",
-)
-TAGGING: Final = "tag:"
-_TAGGING_ACTIONS: Final[tuple[str, ...]] = ("tag:getresources",)
+_TRAIL_ACTIONS: Final = ("cloudtrail:describetrails", "cloudtrail:listpublickeys", "cloudtrail:lookupevents")
+GET_RESOURCES: Final = "tag:getresources"
+_POSITIONS: Final = {
+    letter: sum(1 << place for place, each in enumerate(GET_RESOURCES) if letter in (each, "?"))
+    for letter in f"{GET_RESOURCES}?"
+}
+"""The positions in `GET_RESOURCES` that each character of a pattern matches, as a bit set."""
+_STARS: Final = re.compile(r"\*+")
 _OWN_ARN: Final = re.compile(rf"arn:[^:]*:(?:{'|'.join(sorted(OWN_SERVICES))}):")
 _USUAL_ACTION: Final = re.compile(rf"{_VENDOR.pattern}:[^:]*|\*")
 _IAM_PATHS: Final = (
@@ -98,27 +99,42 @@ def read_actions(actions: Sequence[str], meter: Meter) -> Matcher:
 def own_actions(actions: Sequence[str], meter: Meter) -> tuple[tuple[str, ...], frozenset[str]]:
     """Returns the actions that can match a request to a region, and the services of the others.
 
-    Raises ElementMalformed.
+    `GET_RESOURCES` replaces all patterns of the tagging API that match it. Raises ElementMalformed.
     """
     _check_actions(actions)
     services = [action.partition(":")[0].lower() for action in actions]
     others = frozenset(services) - OWN_SERVICES - {"*"}
-    served = {"cloudtrail": _TRAIL_ACTIONS} | ({} if meter.is_legacy else {"tag": _TAGGING_ACTIONS})
-    own = (
+    own = [
         action
         for action, service in zip(actions, services, strict=True)
-        if service not in others or (service in served and _names_one(action, served[service], meter.unless_legacy()))
-    )
+        if service not in others or (service == "cloudtrail" and _names_trail_action(action, meter.unless_legacy()))
+    ]
+    of_tagging = (action for action, service in zip(actions, services, strict=True) if service == "tag")
+    if "tag" in others and not meter.is_legacy and any(map(_names_get_resources, of_tagging)):
+        own.append(GET_RESOURCES)
     return tuple(own), others
 
 
-def _names_one(action: str, served: tuple[str, ...], meter: Meter) -> bool:
-    """Whether the pattern matches one of the few actions of another service that a region serves."""
+def _names_trail_action(action: str, meter: Meter) -> bool:
+    """Whether the pattern matches one of the few CloudTrail actions that a region serves."""
     pattern = glob(fold(action))
     if isinstance(pattern, str):
-        return pattern in served
+        return pattern in _TRAIL_ACTIONS
     meter.spend(READ_LIST_STEPS)
-    return any(matches_any([(pattern,)], meter).each(served, meter))
+    return any(matches_any([(pattern,)], meter).each(_TRAIL_ACTIONS, meter))
+
+
+def _names_get_resources(action: str) -> bool:
+    """Matches without a meter, because earlier releases stored these patterns without charging for their wildcards.
+
+    Each character except `*` consumes one of the name's, so the loop ends after at most twice the name's length.
+    """
+    reached = 1  # Bit n is set if the pattern so far matches the name's first n characters.
+    for letter in _STARS.sub("*", fold(action)):
+        reached = reached | -reached if letter == "*" else (reached & _POSITIONS.get(letter, 0)) << 1
+        if not reached:
+            return False
+    return bool(reached >> len(GET_RESOURCES) & 1)
 
 
 def _check_actions(actions: Sequence[str]) -> None:

@@ -1,6 +1,7 @@
 """From version 3 on, policies written for AWS are accepted unless an unknown condition key could allow more."""
 
 import json
+from fnmatch import fnmatchcase
 
 import pytest
 from hypothesis import given, settings
@@ -159,6 +160,22 @@ def test_a_statement_for_other_services_needs_valid_syntax(elements):
 )
 def test_wildcards_and_exclusions_still_apply_beside_other_services(statements, allowed):
     assert allows(*statements) is allowed
+
+
+@pytest.mark.parametrize("others", [[], ["kms:Encrypt"]])
+@pytest.mark.parametrize("element", ["Action", "NotAction"])
+def test_tagging_actions_cost_no_more_to_read_than_another_services(element, others):
+    tagging, ignored = (read(statement(**{element: [f"{name}:*e?R*", *others]})) for name in ("tag", "ec2"))
+    assert tagging.read_steps == ignored.read_steps
+
+
+@settings(max_examples=300, derandomize=True)
+@given(st.tuples(*(st.sampled_from([one] * 8 + ["?", "*", "**", f"*{one}", "", "e"]) for one in "getresources")))
+def test_a_pattern_names_get_resources_as_a_shell_would(pieces):
+    pattern = "".join(pieces)
+    asked, policies = question("alice", "tag:GetResources", "*"), identity(statement(Action=f"TAG:{pattern}"))
+    is_allowed = decide(asked, resource_policy=None, identity_policies=policies).allowed
+    assert is_allowed is fnmatchcase("getresources", pattern)
 
 
 def test_an_inline_policy_may_be_in_the_older_language_which_has_no_variables():

@@ -84,6 +84,38 @@ def test_identity_policies_alone_decide(region):
     assert region.may(auditor, EVERYTHING)
 
 
+MARKS = "?" * 5_000
+
+
+@pytest.mark.parametrize(
+    ("statements", "finds"),
+    [
+        ([allow("tag:" + "*" * 25_000)], True),
+        ([allow([f"tag:{MARKS}", "kms:DescribeKey"])], False),
+        ([allow([f"tag:{'*' * (1 + number // 50)}e{'*' * (1 + number % 50)}s" for number in range(600)])], True),
+        ([allow("tag:*"), deny("tag:*", Resource=f"arn:aws:kms:*:*:key/{MARKS}")], False),
+        ([allow("tag:*", Condition={"StringNotLike": {"aws:username": MARKS}})], False),
+        ([{"Effect": "Deny", "NotAction": ["kms:*", f"tag:{MARKS}"], "Resource": "*"}, allow("tag:*")], False),
+    ],
+)
+def test_a_stored_statements_wildcards_can_deny_only_the_tagging_api(statements, finds):
+    region = PolicyRegion(version=3)
+    key, user = region.key(), region.user("ann", allow("kms:*"), *statements)
+    requests = wire.EncryptRequest(key_id=key, plaintext=b"x"), wire.EnableKeyRequest(key_id=key)
+    assert all(region.may(user, request) for request in requests)
+    region.machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    region.hear()
+    assert all(region.may(user, request) for request in requests)
+    assert region.may(user, EVERYTHING) is finds
+
+
+def test_conditions_apply_to_the_tagging_api(region):
+    finds = allow("tag:GetResources", Condition={"StringLike": {"aws:username": "a*"}})
+    denies = allow("*"), deny("tag:*", Condition={"StringLike": {"aws:username": "c*"}})
+    users = {"ann": [finds], "bob": [finds], "cat": denies, "dan": denies}
+    assert [region.may(region.user(name, *users[name]), EVERYTHING) for name in users] == [True, False, False, True]
+
+
 def test_a_stored_statement_that_cannot_be_evaluated_fails_closed_and_spares_the_others():
     region, unknown = PolicyRegion(version=3), {"StringNotEquals": {"aws:SourceVpce": "vpce-1"}}
     users = (
