@@ -1,5 +1,6 @@
 """Decides whether a principal may assume a role, for `apply` and for simulations."""
 
+from dataclasses import replace
 from typing import Final
 
 from keycluster.cluster.authorisation.denials import HIDDEN_SINCE
@@ -8,6 +9,8 @@ from keycluster.cluster.authorisation.request_context import Values, named_value
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, PolicyKind, Reason
 from keycluster.cluster.policies.budget import Budget
+from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE, fold, fold_host
+from keycluster.cluster.policies.principal_element import issuer
 from keycluster.cluster.schema.iam.identities import RoleRecord
 from keycluster.cluster.schema.iam.sessions import SessionTermsRecord
 
@@ -32,11 +35,12 @@ def values_of_assuming(role: RoleRecord | None, session: str, external_id: str, 
 
 
 def decide_on_role(
-    subject: Subject, action: str, role: RoleRecord | None, *, arn: str, context: Context, has_tags: bool
+    subject: Subject, action: str, role: RoleRecord | None, *, arn: str, context: Context, has_tags: bool, version: int
 ) -> tuple[AccessRequest, Decision]:
     """Evaluates `action` against the role's trust policy and the caller's policies. A missing role is denied.
 
     If the session would have tags, `sts:TagSession` must be allowed as well, and its denial is returned if it isn't.
+    `version` is the region's.
     """
     account = arn.split(":", 5)[4]
     question = subject.request(action, arn, account, context)
@@ -49,9 +53,23 @@ def decide_on_role(
         if not trusted.allowed and trusted.reason is not Reason.NO_IDENTITY_POLICY:
             return question, trusted
     verdict = subject.decide(question, policy)
-    if verdict.allowed and has_tags:
-        tagging = subject.request(TAG_SESSION, arn, account, context)
-        of_tagging = subject.decide(tagging, policy)
-        if not of_tagging.allowed:
-            return tagging, of_tagging
+    if not verdict.allowed:
+        return question, verdict
+    further = [subject.request(TAG_SESSION, arn, account, context)] if has_tags else []
+    if version >= SESSION_FACTS_SINCE and (exact := _ambiguous_issuer(subject, policy)):
+        # Both readings must allow it: the exact one alone would lift a Deny that has covered both issuers.
+        further += [replace(request, exact_issuer=exact) for request in (question, *further)]
+    for request in further:
+        decision = subject.decide(request, policy)
+        if not decision.allowed:
+            return request, decision
     return question, verdict
+
+
+def _ambiguous_issuer(subject: Subject, policy: Policy) -> str:
+    """Returns the issuer of the subject's token if the policy names another that differs only in case, or else ""."""
+    if not subject.principal.is_web_identity:
+        return ""
+    own = issuer(subject.principal.arn)
+    named = (issuer(provider) for one in policy.document.statements for provider in one.named.providers)
+    return own if any(fold(name) == fold(own) and fold_host(name) != own for name in named) else ""

@@ -338,7 +338,13 @@ class SimulatedRequest:
 
         def decide() -> SimulationResult:
             request, decision = decide_on_role(
-                subject, self.asked.action, role, arn=arn, context=context, has_tags=bool(given or passed.tags)
+                subject,
+                self.asked.action,
+                role,
+                arn=arn,
+                context=context,
+                has_tags=bool(given or passed.tags),
+                version=self.region.version,
             )
             policies = trust_policy_of(role, SERVING), *subject.policies
             return SimulationResult(request, decision, policies, subject.limits, role=arn)

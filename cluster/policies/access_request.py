@@ -34,3 +34,5 @@ class AccessRequest:
     context: Context
     steps_max: int = DECISION_STEPS_MAX
     """The limit of the decision's meter, for the message of a denial."""
+    exact_issuer: str = ""
+    """If set, a token's claim is absent from a condition key that spells the issuer's path in another case."""

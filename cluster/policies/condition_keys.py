@@ -14,7 +14,7 @@ keys".
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
@@ -75,6 +75,8 @@ class ConditionKey:
     answer: Callable[[AccessRequest], str] | None = None
     since: int = FIRST
     """The region version from which a policy with this key can be stored."""
+    issuer: str = ""
+    """For a token's claim in a trust policy: the issuer as the policy spells it (`fold_host`)."""
 
     @property
     def is_global(self) -> bool:
@@ -85,6 +87,8 @@ class ConditionKey:
         if self.answer is not None:
             value = self.answer(question)
             return (value,) if value else ()
+        if self.issuer and question.exact_issuer not in ("", self.issuer):
+            return ()
         if self.source is Source.SESSION:
             found = question.context(self.name, "")
             return found[1:] if found[:1] == (part,) else ()
@@ -323,6 +327,12 @@ def fold(text: str) -> str:
     return text.lower() if text.isascii() else text.translate(_LOWER)
 
 
+def fold_host(issuer: str) -> str:
+    """Folds the host in an issuer's name. The path keeps its case, because two issuers may differ only in that."""
+    host, slash, path = issuer.partition("/")
+    return fold(host) + slash + path
+
+
 def find_key(written: str, issuers: Iterable[str] = (), version: int = KNOWN.newest) -> tuple[ConditionKey, str]:
     """Returns the condition key for a name in a policy, and the case-folded suffix that its author chose.
 
@@ -337,18 +347,18 @@ def find_key(written: str, issuers: Iterable[str] = (), version: int = KNOWN.new
         key, part = _any_claim(name, issuers)
     if key is None or key.source is Source.NOBODY or key.since > version:
         raise UnknownKey(f"The condition key {written} is never known here, so a policy with it can't keep its promise")
+    if key.name.startswith("oidc:"):
+        key = replace(key, issuer=fold_host(written[: len(part)]))
     return key, part
 
 
 def find_session_claim(written: str) -> tuple[ConditionKey, str] | None:
     """Returns the key and the issuer's name if `written` has the form `ISSUER:sub` or `ISSUER:aud`.
 
-    Unlike other keys, the issuer's path keeps its case. Two issuers may differ only in that, and outside a trust policy
-    no principal tells them apart.
+    Unlike other keys, the issuer's path keeps its case: outside a trust policy, no principal tells issuers apart.
     """
     name, _, claim = written.rpartition(":")
-    host, slash, path = name.partition("/")
-    issuer, key = fold(host) + slash + path, SESSION_CLAIMS.get(fold(claim))
+    issuer, key = fold_host(name), SESSION_CLAIMS.get(fold(claim))
     if key is None or not issuer or issuer in _PLACEHOLDERS or issuer.partition(":")[0] in _SERVICE_PREFIXES:
         return None
     return key, issuer

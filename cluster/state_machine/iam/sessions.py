@@ -124,7 +124,13 @@ def _authorise_session(
     external_id = body.external_id if isinstance(body, AssumeRole) else ""
     context = context_with(values_of_assuming(role, body.session, external_id, tested))
     request, decision = decide_on_role(
-        subject, action, role, arn=body.role_arn, context=context, has_tags=bool(terms and terms.tags)
+        subject,
+        action,
+        role,
+        arn=body.role_arn,
+        context=context,
+        has_tags=bool(terms and terms.tags),
+        version=region.version,
     )
     # A token counts only in the account whose provider accepted it.
     is_misdirected = subject.principal.is_web_identity and resources.owner_of(subject.principal.arn) != request.account
