@@ -105,6 +105,7 @@ _REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
 _LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
 _SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
 _GET_CALLER_PERMISSIONS = reading("GetCallerPermissions", access.GetCallerPermissionsResponse)
+_CHECK_SESSION_CLAIMS = reading("CheckSessionClaims", access.CheckSessionClaimsResponse)
 _LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
 _GET_USAGE = reading("GetUsage", trail.GetUsageResponse)
 _VERIFY_TRAIL = reading("VerifyTrail", trail.VerifyTrailResponse)
@@ -1327,6 +1328,13 @@ class Operations(Calls):
         """Reports which of the given actions the caller would be denied. It needs no permission."""
         request = access.GetCallerPermissionsRequest(action_names=listed(action_names), resource=resource)
         return await self._call(_GET_CALLER_PERMISSIONS, request, timeout)
+
+    async def check_session_claims(
+        self, *, issuers: Sequence[str], timeout: float | None = None
+    ) -> access.CheckSessionClaimsResponse:
+        """Reports whether sessions can have the `sub` and `aud` of the given issuers. It needs no permission."""
+        request = access.CheckSessionClaimsRequest(issuers=listed(issuers))
+        return await self._call(_CHECK_SESSION_CLAIMS, request, timeout)
 
     async def lookup_events(
         self,

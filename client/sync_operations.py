@@ -1286,6 +1286,12 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.get_caller_permissions(action_names=action_names, resource=resource, timeout=timeout)
         )
 
+    def check_session_claims(
+        self, *, issuers: Sequence[str], timeout: float | None = None
+    ) -> access.CheckSessionClaimsResponse:
+        """Reports whether sessions can have the `sub` and `aud` of the given issuers. It needs no permission."""
+        return self._run(lambda client: client.check_session_claims(issuers=issuers, timeout=timeout))
+
     def lookup_events(
         self,
         *,

@@ -6,12 +6,14 @@ The parser works on decoded JSON, and names only the statement and element. So t
 import json
 import re
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from keycluster.cluster.policies import Document
 from keycluster.cluster.policies.document import BYTES_MAX, PolicyKind
+from keycluster.cluster.policies.key_warnings import key_warnings
 from keycluster.cluster.policies.strict_json import DEPTH_MAX
-from keycluster.cluster.wire.access import PolicyProblem
+from keycluster.cluster.wire.access import CheckSessionClaimsResponse, PolicyProblem
 from keycluster.cluster.wire.errors import KmsError
 
 WARNINGS_MAX: Final = 20
@@ -67,17 +69,13 @@ def located(text: str, error: KmsError) -> PolicyProblem:
     return _at(text, offset, error.explained)
 
 
-def warnings_of(text: str, document: Document) -> tuple[PolicyProblem, ...]:
-    """Returns a warning for each condition key that no node can know, up to `WARNINGS_MAX`."""
-    unknown = [(number, key) for number, one in enumerate(document.statements, 1) for key in one.unknown_keys]
-    tokens = list(_tokens(text)) if unknown else []
+def warnings_of(text: str, document: Document, claims: CheckSessionClaimsResponse) -> tuple[PolicyProblem, ...]:
+    """Returns a warning for each condition key that no request has, up to `WARNINGS_MAX`."""
+    warnings = list(islice(key_warnings(document, claims), WARNINGS_MAX))
+    tokens = list(_tokens(text)) if warnings else []
     return tuple(
-        _at(
-            text,
-            _offset(tokens, number, "Condition", key),
-            f"No request here has {key[:200]}, so access that depends on it is never allowed",
-        )
-        for number, key in unknown[:WARNINGS_MAX]
+        _at(text, _offset(tokens, number, "Condition", key), message[0].upper() + message[1:])
+        for number, key, message in warnings
     )
 
 

@@ -16,6 +16,7 @@ the order of a set, on Unicode's tables, on the remaining stack, or on any other
 | `document.py` | the strict parser, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
 | `condition_keys.py`, `operators.py` | the catalogues of condition keys and operators |
 | `statement_keys.py` | where condition keys outside the catalogue are accepted |
+| `key_warnings.py` | the warnings about accepted condition keys that no request has |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |
 | `trust.py`, `shared_issuers.py` | the checks that a new trust policy admits no strangers |
 | `budget.py` | the limits on the steps of a decision, and of a policy that is stored |

@@ -143,6 +143,8 @@ class Statement(Struct, frozen=True, gc=False):
     """Whether it has neither conditions nor variables."""
     unknown_keys: tuple[str, ...] = ()
     """The condition keys in this Allow that no node can know, as written. Whatever depends on one never matches."""
+    session_claims: tuple[tuple[str, str], ...] = ()
+    """Its `ISSUER:sub` and `ISSUER:aud` keys as written, each with its issuer. Empty in a trust policy."""
     conditions: tuple[WrittenCondition, ...] = ()
     """Empty except in a trust policy."""
     admits_tokens: bool = False
@@ -472,6 +474,7 @@ class _Reader:
             steps=(steps if tests else 0) + more,
             is_static=not conditions and not (resources is not None and resources.variable),
             unknown_keys=tuple(dict.fromkeys(keys.unknown)),
+            session_claims=tuple(keys.session_claims.items()),
             conditions=as_written(block, conditions) if is_trust else (),
             admits_tokens=is_trust and keys.is_allow and "sts:assumerolewithwebidentity" in map(fold, actions),
         )

@@ -54,6 +54,8 @@ class StatementKeys:
     """The other services whose actions the statement names. Empty except in an identity policy."""
     has_session_claims: bool = False
     unknown: list[str] = field(default_factory=list)
+    session_claims: dict[str, str] = field(default_factory=dict)
+    """The issuer of each `ISSUER:sub` and `ISSUER:aud` key that it accepted."""
 
     def find(self, written: str, *, fails_if_absent: bool) -> tuple[ConditionKey, str]:
         """Returns the key and its case-folded suffix. Raises UnknownKey.
@@ -70,6 +72,7 @@ class StatementKeys:
                 return ConditionKey(written, source=Source.FIXED), ""
             has_claims = self.has_session_claims and self.version >= SESSION_FACTS_SINCE
             if has_claims and (claim := find_session_claim(written)):
+                self.session_claims[written] = claim[1]
                 return claim
             if not (self.is_allow and fails_if_absent):
                 raise

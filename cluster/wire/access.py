@@ -102,6 +102,23 @@ class GetCallerPermissionsResponse(Shape, frozen=True, kw_only=True):
     """The actions that would be denied now, whatever the request's other fields. The rest may be allowed or denied."""
 
 
+CHECKED_ISSUERS_MAX: Final = 100
+CHECKED_ISSUER_CHARACTERS_MAX: Final = 255
+IssuerNameText = Annotated[str, Length(1, CHECKED_ISSUER_CHARACTERS_MAX)]
+
+
+class CheckSessionClaimsRequest(Shape, frozen=True, kw_only=True):
+    issuers: Annotated[tuple[IssuerNameText, ...], Length(0, CHECKED_ISSUERS_MAX)]
+    """The issuers of a policy's `ISSUER:sub` and `ISSUER:aud` keys: URLs without `https://`, the host in lower case."""
+
+
+class CheckSessionClaimsResponse(Shape, frozen=True, kw_only=True):
+    sessions_have_claims: bool
+    """False before region version 4."""
+    unregistered_issuers: tuple[str, ...] = ()
+    """The request's issuers that aren't registered in the region."""
+
+
 ALLOWED: Final = "allowed"
 CONDITIONAL: Final = "conditional"
 DENIED: Final = "denied"

@@ -1,4 +1,4 @@
-"""Finds the far-reaching permissions in a policy, for the console's reviews and the command line's dry runs.
+"""Finds a policy's far-reaching permissions and ineffective conditions, for the console and the command line.
 
 The command line imports it, so it must not need the extra `console`.
 """
@@ -6,9 +6,13 @@ The command line imports it, so it must not need the extra `console`.
 import json
 from typing import Any, Final
 
+from keycluster.client import errors
+from keycluster.client.key_client import KeyClient
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING, UNLIMITED, Meter
 from keycluster.cluster.policies.document import Statement
+from keycluster.cluster.policies.key_warnings import issuers_to_check, key_warnings
+from keycluster.cluster.wire.access import CheckSessionClaimsResponse
 from keycluster.cluster.wire.errors import KmsError
 
 _RISKS: Final = {
@@ -56,6 +60,26 @@ def trust_policy_risks(text: str, account: str) -> tuple[str, ...]:
     return tuple(
         "The policy trusts every account." if each == "*" else f"{each} is outside this account." for each in outside
     )
+
+
+async def condition_warnings(client: KeyClient | None, text: str, kind: PolicyKind) -> tuple[str, ...]:
+    """Returns a warning for each condition key that no request has. A failed call only leaves issuers unchecked.
+
+    `client` is connected to the policy's region, or is None if no client is.
+    """
+    try:
+        document = read_policy(text, kind, SERVING.for_stored_policy())
+    except KmsError:  # The region decides, because it may run a later release.
+        return ()
+    issuers, claims = issuers_to_check(document), None
+    if issuers and client is not None:
+        try:
+            claims = await client.check_session_claims(issuers=issuers)
+        except errors.UnknownOperationException:  # A node of an earlier release keeps the region below version 4.
+            claims = CheckSessionClaimsResponse(sessions_have_claims=False)
+        except (KmsError, errors.KeyClientError):
+            claims = None
+    return tuple(f"Statement {one.statement}: {one.message}." for one in key_warnings(document, claims))
 
 
 def _unreadable(error: KmsError) -> tuple[str, ...]:

@@ -55,6 +55,13 @@ def test_a_newcomer_gives_a_user_access_to_a_key_and_takes_it_away(site, browser
     assert "No users yet" in checked(checked(user.follow("Delete user")).submit("Delete user")).text
 
 
+def test_a_claim_of_an_unregistered_issuer_gets_a_warning(account, browser):
+    document = policy(deny("kms:*", Condition={"StringEquals": {"mistyped.example:sub": "job"}}))
+    user = browser.get("/identities").submit("Create user", name="alice")
+    for form in (user.follow("Add policy"), browser.get("/identities/policies").follow("Create policy")):
+        assert "isn't a registered issuer" in form.submit("Save policy", policy_name="job", document=document).text
+
+
 def test_a_managed_policy_reaches_a_user_through_a_group(site, account, browser):
     alice = site.client(account.user("alice"))
     form = checked(browser.get("/identities/policies")).follow("Create policy")

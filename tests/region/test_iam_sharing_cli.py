@@ -13,6 +13,7 @@ from tests.support.policy_region import allow, deny, policy
 from tests.support.region.dev_region import dev_region
 from tests.support.region.shell import Shell
 from tests.support.region.team import Team
+from tests.support.token_issuer import URL, TokenIssuer, key_set
 
 ACCOUNT = "123456789012"
 IAM = f"arn:aws:iam::{ACCOUNT}"
@@ -36,6 +37,10 @@ class Words(Shell):
     def stderr(self, line, status):
         assert main(line.split()) == status
         return self._capfd.readouterr().err
+
+    def everything(self, line):
+        assert main(line.split()) == 0
+        return " ".join("".join(self._capfd.readouterr()).split())
 
     def user(self, name, options=""):
         self.ok(f"iam user create {name} {options}")
@@ -168,6 +173,28 @@ def test_a_stored_policy_that_allows_less_than_it_says_gets_a_warning(cli):
     for line in ("policy put p --role vpc", "managed-policy create denies", "managed-policy update vpc"):
         assert "accepted only in an Allow" in cli.stderr(f"iam {line} --document deny.json", 1), line
     assert "allows nothing here" in cli.stderr("iam managed-policy attach aws/AmazonS3FullAccess --role vpc", 0)
+
+
+def test_a_claim_of_an_unregistered_issuer_gets_a_warning(cli):
+    name = URL.removeprefix("https://")
+    Path("issuer.json").write_bytes(key_set(TokenIssuer("EdDSA")))
+    cli.ok(f"iam issuer register {URL} --jwks issuer.json")
+    cli.ok("iam role create pods --trusts root")
+    for number, (issuer, is_warned) in enumerate(((name, False), (f"x{name}", True))):
+        condition = {"StringEquals": {f"{issuer}:sub": "job"}}
+        Path("key.json").write_text(policy(allow("kms:*", ACCOUNT), deny("kms:Decrypt", "*", Condition=condition)))
+        Path("own.json").write_text(policy(deny("kms:*", Condition=condition)))
+        for line in (
+            f"key create --alias alias/pods{number} --policy key.json",
+            f"key put-policy alias/pods{number} key.json",
+            f"key put-policy alias/pods{number} key.json --preview",
+            f"key put-policy alias/pods{number} key.json --dry-run",
+            "iam policy put p --role pods --document own.json",
+            "iam policy put p --role pods --document own.json --dry-run",
+            f"iam managed-policy create pods{number} --document own.json",
+            f"iam managed-policy update pods{number} --document own.json",
+        ):
+            assert ("isn't a registered issuer" in cli.everything(line)) is is_warned, line
 
 
 def test_the_blocking_client_has_the_operations_too(region):

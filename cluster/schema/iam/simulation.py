@@ -1,4 +1,4 @@
-"""The operation for policy simulation."""
+"""The operations that simulate and check policies."""
 
 from typing import Final
 
@@ -24,6 +24,16 @@ DECLARATIONS: Final = (
             clearances=0,
         ),
         recorded=("action_names", "resource"),
+        resources=(),
+    ),
+    read(
+        native_operation(
+            "CheckSessionClaims",
+            "Reports whether sessions can have the `sub` and `aud` of the given issuers. It needs no permission.",
+            action="keycluster:CheckSessionClaims",
+            clearances=0,
+        ),
+        recorded=("issuers",),
         resources=(),
     ),
 )

@@ -203,7 +203,7 @@ def _add_trust_options(parser: argparse.ArgumentParser) -> None:
 def create_role(options: argparse.Namespace, output: Output) -> None:
     tags = tags_of(options.tag)
 
-    async def act(client: "KeyClient") -> tuple[Any, str]:
+    async def act(client: "KeyClient") -> Any:
         policy = await trust_policy_of(client, options)
 
         async def create(boundary: str | None) -> Any:
@@ -217,20 +217,21 @@ def create_role(options: argparse.Namespace, output: Output) -> None:
                 tags=tags,
             )
 
-        return await _with_boundary(client, options, create), policy
+        answer = await _with_boundary(client, options, create)
+        await warn_of_unknown_keys(client, policy, "TRUST")
+        return answer
 
-    answer, policy = with_client(options, act)
-    warn_of_unknown_keys(policy, "TRUST")
+    answer = with_client(options, act)
     output.result(answer, lines=[answer.role.arn])
 
 
 def change_trust(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> str:
+    async def act(client: "KeyClient") -> None:
         policy = await trust_policy_of(client, options)
         await client.iam.update_assume_role_policy(role_name=options.name, policy_document=policy)
-        return policy
+        await warn_of_unknown_keys(client, policy, "TRUST")
 
-    warn_of_unknown_keys(with_client(options, act), "TRUST")
+    with_client(options, act)
     output.result({"RoleName": options.name}, lines=[f"role {options.name} has a new trust policy"])
 
 

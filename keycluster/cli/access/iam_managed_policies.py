@@ -81,7 +81,7 @@ async def _call_tagging(client: "KeyClient", name: str, verb: str, arguments: di
 def _create(options: argparse.Namespace, output: Output) -> None:
     tags = tags_of(options.tag)
 
-    async def act(client: "KeyClient") -> tuple[Any, str]:
+    async def act(client: "KeyClient") -> Any:
         text = await document_of(client, options)
         answer = await client.iam.create_policy(
             policy_name=options.name,
@@ -90,10 +90,10 @@ def _create(options: argparse.Namespace, output: Output) -> None:
             description=options.description,
             tags=tags,
         )
-        return answer, text
+        await warn_of_unknown_keys(client, text, "IDENTITY")
+        return answer
 
-    answer, text = with_client(options, act)
-    warn_of_unknown_keys(text, "IDENTITY")
+    answer = with_client(options, act)
     output.result(answer, lines=[answer.policy.arn])
 
 
@@ -158,16 +158,17 @@ def _show(options: argparse.Namespace, output: Output) -> None:
 
 
 def _update(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> tuple[Any, str]:
+    async def act(client: "KeyClient") -> Any:
         text = await document_of(client, options)  # Once only: the file may be a pipe.
 
         async def add_version(arn: str) -> Any:
             return await client.iam.create_policy_version(policy_arn=arn, policy_document=text, set_as_default=True)
 
-        return await with_policy(client, options.name, add_version), text
+        answer = await with_policy(client, options.name, add_version)
+        await warn_of_unknown_keys(client, text, "IDENTITY")
+        return answer
 
-    answer, text = with_client(options, act)
-    warn_of_unknown_keys(text, "IDENTITY")
+    answer = with_client(options, act)
     output.result(answer, lines=[f"{answer.policy_version.version_id} of policy {options.name} is in effect"])
 
 

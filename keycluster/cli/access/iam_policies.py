@@ -60,10 +60,10 @@ def put_policy(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> str:
         text = await document_of(client, options)
         await holder.call(client, "put_{}_policy", policy_name=options.name, policy_document=text)
+        await warn_of_unknown_keys(client, text, "IDENTITY")
         return text
 
     text = with_client(options, act)
-    warn_of_unknown_keys(text, "IDENTITY")
     output.result({"PolicyName": options.name, "PolicyDocument": text}, lines=[f"{holder} has policy {options.name}"])
 
 

@@ -27,20 +27,18 @@ def read_document(path: Path) -> str:
     return text
 
 
-def warn_of_unknown_keys(text: str, kind: Literal["KEY", "IDENTITY", "TRUST"]) -> None:
-    """Prints a warning for each condition key in a stored policy that no node can know."""
-    from keycluster.cluster.policies import PolicyKind, read_policy
-    from keycluster.cluster.policies.budget import SERVING
-    from keycluster.cluster.wire.errors import KmsError
+async def warn_of_unknown_keys(
+    client: "KeyClient | None", text: str, kind: Literal["KEY", "IDENTITY", "TRUST"]
+) -> None:
+    """Prints a warning for each condition key in a stored policy that no request has.
 
-    try:
-        statements = read_policy(text, PolicyKind[kind], SERVING.for_stored_policy()).statements
-    except KmsError:  # The region runs a later release, which accepted it.
-        return
-    for number, statement in enumerate(statements, 1):
-        for key in statement.unknown_keys:
-            warning = f"statement {number}: no request here has {key}, so what depends on it is never allowed"
-            print(f"warning: {printable(warning)}", file=sys.stderr)
+    `client` is None if the policy is stored in another region.
+    """
+    from keycluster.cluster.policies import PolicyKind
+    from keycluster.console.policy_risks import condition_warnings
+
+    for warning in await condition_warnings(client, text, PolicyKind[kind]):
+        print(f"warning: {printable(warning)}", file=sys.stderr)
 
 
 def document(*statements: dict[str, Any]) -> str:

@@ -25,8 +25,9 @@ from keycluster.client.command_lines import command
 from keycluster.client.impacts import PERMANENT, Impact, identities, keys, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
-from keycluster.console.policy_risks import identity_policy_risks, trust_policy_risks
+from keycluster.console.policy_risks import condition_warnings, identity_policy_risks, trust_policy_risks
 
 _Options = argparse.Namespace
 _Lookup = Callable[[KeyClient, _Options], Awaitable[Impact]]
@@ -73,7 +74,8 @@ async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
     if preview.error is not None:
         raise CommandFailed(f"{options.policy}, line {preview.error.line}: {preview.error.message}")
     effect = f"{impact.effect} `--preview` lists who gains and who loses access."
-    return replace(impact, effect=effect, risks=(*policy_risks(preview), *preview.left_out))
+    warnings = (f"Line {warning.line}: {warning.message}." for warning in preview.warnings)
+    return replace(impact, effect=effect, risks=(*policy_risks(preview), *warnings, *preview.left_out))
 
 
 async def _move_alias(client: KeyClient, options: _Options) -> Impact:
@@ -91,7 +93,9 @@ def _with_new_policy(look_up: _Lookup) -> _Lookup:
         impact = await look_up(client, options)
         if not options.dry_run:
             return impact
-        return replace(impact, risks=(*impact.risks, *identity_policy_risks(await document_of(client, options))))
+        text = await document_of(client, options)
+        warnings = await condition_warnings(client, text, PolicyKind.IDENTITY)
+        return replace(impact, risks=(*impact.risks, *identity_policy_risks(text), *warnings))
 
     return checked
 

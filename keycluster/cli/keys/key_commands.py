@@ -245,11 +245,11 @@ def _create(options: argparse.Namespace, output: Output) -> None:
             except keycluster.errors.KmsError as refusal:  # It may have been taken since the check.
                 text = f"key {key_id} is created, but its alias is refused: {refused(refusal).message}"
                 raise CommandFailed(text, code=refusal.code) from None
+        if policy is not None:
+            await warn_of_unknown_keys(client, policy, "KEY")
         return created.key_metadata
 
     metadata = with_client(options, act)
-    if policy is not None:
-        warn_of_unknown_keys(policy, "KEY")
     output.result({"KeyMetadata": metadata}, lines=[metadata.key_id])
 
 
@@ -283,10 +283,10 @@ def _put_policy(options: argparse.Namespace, output: Output) -> None:
             await client.put_key_policy(key_id=key, policy=text)
         except keycluster.errors.MalformedPolicyDocumentException as error:
             raise key_access.malformed(options, text, error) from None
+        await warn_of_unknown_keys(client, text, "KEY")
         return key
 
     key, name = with_key(options, act)
-    warn_of_unknown_keys(text, "KEY")
     output.result({"KeyId": key, "Policy": text}, lines=[f"{name} has a new policy"])
 
 

@@ -78,18 +78,20 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
 def _replicate(options: argparse.Namespace, output: Output) -> None:
     tags = tuple(keycluster.Tag(tag_key=name, tag_value=value) for name, value in map(pair, options.tag))
     policy = None if options.policy is None else read_document(options.policy)
-    response, _ = with_key(
-        options,
-        lambda client, key: client.replicate_key(
+
+    async def act(client: "KeyClient", key: str) -> Any:
+        response = await client.replicate_key(
             key_id=key,
             replica_region=options.replica_region,
             description=options.description,
             policy=policy,
             tags=tags or None,
-        ),
-    )
-    if policy is not None:
-        warn_of_unknown_keys(policy, "KEY")
+        )
+        if policy is not None:
+            await warn_of_unknown_keys(None, policy, "KEY")
+        return response
+
+    response, _ = with_key(options, act)
     replica = response.replica_key_metadata
     output.result(response, lines=[(replica and replica.arn) or ""])
 

@@ -10,6 +10,7 @@ from keycluster.client import errors, last_use
 from keycluster.client.command_lines import command
 from keycluster.client.impacts import Impact
 from keycluster.client.impacts import identities as impacts
+from keycluster.cluster.policies import PolicyKind
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt, attempt_all
@@ -20,7 +21,7 @@ from keycluster.console.identities import FormPolicy, Holder, iam_arn, managed_d
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.identities import show
 from keycluster.console.permissions import permissions
-from keycluster.console.policy_risks import identity_policy_risks
+from keycluster.console.policy_risks import condition_warnings, identity_policy_risks
 
 SECTION = Section("Policies", "/identities")
 
@@ -77,6 +78,7 @@ async def put_inline(page: Page) -> Change:
         raise BadInput(f"The {holder.kind} already has a policy named {name}. Choose another name, or edit that one.")
     access, unchecked = await _given_access(holder, policy)
     risks = [*identity_policy_risks(policy.document), *(await access.obstacles(is_grant=False) if access else ())]
+    risks += await condition_warnings(page.client, policy.document, PolicyKind.IDENTITY)
     if stored.failure:
         risks.append(f"If there is a policy named {name}, this replaces it. It can't be read: {stored.failure.title}.")
     done = Done(holder.url, "The policy is saved.", warning=unchecked)
@@ -189,7 +191,10 @@ async def new_managed(page: Page) -> Response:
 @change(SECTION, "/identities/policies/new", form=new_managed)
 async def create_managed(page: Page) -> Change:
     name, policy = page.form.required("policy_name"), await policy_of_form(page)
-    done = Done("/identities/policies", "The policy is created. Attach it on the page of a user, group or role.")
+    warning = " ".join(await condition_warnings(page.client, policy.document, PolicyKind.IDENTITY))
+    done = Done(
+        "/identities/policies", "The policy is created. Attach it on the page of a user, group or role.", warning
+    )
 
     async def apply() -> Done:
         created = await page.client.iam.create_policy(policy_name=name, policy_document=policy.document)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from keycluster.cli.common.policy_documents import warn_of_unknown_keys
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.credentials import WebIdentity
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
@@ -130,21 +129,6 @@ def test_a_deny_on_the_claim_of_no_issuer_is_rejected(issuer):
         PolicyRegion().key(
             allow("kms:*", ROOT), deny("kms:Encrypt", "*", Condition={"Null": {f"{issuer}:sub": "true"}})
         )
-
-
-@pytest.mark.parametrize(
-    ("statement", "is_warned"),
-    [
-        (allow("kms:*", Condition={"Bool": {MFA: "true"}}), True),
-        (allow("kms:*", Condition={"NumericLessThan": {"aws:MultiFactorAuthAge": "60"}}), True),
-        (allow("kms:*", Condition={"Bool": {MFA: "false"}}), False),
-        (allow("kms:*", Condition={"BoolIfExists": {MFA: "true"}}), False),
-        (deny("kms:*", Condition={"Bool": {MFA: "true"}}), False),
-    ],
-)
-def test_an_allow_that_needs_mfa_gets_a_warning(statement, is_warned, capsys):
-    warn_of_unknown_keys(policy(statement), "IDENTITY")
-    assert ("never allowed" in capsys.readouterr().err) is is_warned
 
 
 @pytest.mark.parametrize("condition", [OF_API, {"Bool": {MFA: "false"}}])

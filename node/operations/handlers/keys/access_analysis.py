@@ -49,6 +49,7 @@ from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonic
 from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
 from keycluster.cluster.policies.budget import IN_THREAD, SERVING
 from keycluster.cluster.policies.document import check_ordinary_cost
+from keycluster.cluster.policies.key_warnings import issuers_to_check
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.operation import Service
@@ -64,6 +65,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread, load_then_analyse
 from keycluster.node.operations.handlers.analysis_pages import digest_of, marker_for, position_of, sender_now, start_of
+from keycluster.node.operations.handlers.iam.session_claims import check_session_claims
 
 _NEEDED_ON_KEY: Final = ("kms:GetKeyPolicy", "kms:ListGrants")
 """No grant can allow these."""
@@ -114,7 +116,7 @@ def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest
     read = in_thread(call, "policy", Cost.ANALYSIS, partial(_read_proposal, request.policy, key, region))
     if isinstance(read, access.PolicyProblem):
         return access.PreviewKeyPolicyResponse(key_arn=key_arn(region, key.account, key.key_id), error=read)
-    load = partial(_load_preview, call, request, key, *read, hides_tags=hides_tags)
+    load = partial(_load_preview, call, request, key, read, hides_tags=hides_tags)
     return _with_marker(call, key, *load_then_analyse(call, load))
 
 
@@ -123,7 +125,6 @@ def _load_preview(
     request: access.PreviewKeyPolicyRequest,
     key: KeyRecord,
     document: Document,
-    warnings: tuple[access.PolicyProblem, ...],
     *,
     hides_tags: bool,
 ) -> _Job[access.PreviewKeyPolicyResponse]:
@@ -137,6 +138,7 @@ def _load_preview(
     proposed = replace(key, policy=text, policy_names=names, shared_with=accounts_allowed(document, key.account))
     policy, locks_out = policy_for_handler(key, region.partition, key.account), _load_lockout_check(call, key)
     versions = [(key, policy.document), (proposed, document)]
+    claims = check_session_claims(call, access.CheckSessionClaimsRequest(issuers=issuers_to_check(document)))
     if request.calls is None:
         page, digest = _load_page(call, request, actions_on(key), versions)
     else:
@@ -151,7 +153,8 @@ def _load_preview(
         if request.calls is not None:
             return replace(response, calls=analysis.calls(calls, old=old, new=new)), None
         changes, cursor = analysis.page(page, partial(_changes, old=old, new=new))
-        response = replace(response, warnings=warnings if request.marker is None else (), changes=changes)
+        warnings = warnings_of(text, document, claims) if request.marker is None else ()
+        response = replace(response, warnings=warnings, changes=changes)
         return response, position_of(digest, cursor)
 
     return analyse
@@ -168,10 +171,8 @@ def _changes(loaded: LoadedPrincipal, subject: Subject, *, old: KeyAnalysis, new
     return cell
 
 
-def _read_proposal(
-    text: str, key: KeyRecord, region: RegionRecord
-) -> tuple[Document, tuple[access.PolicyProblem, ...]] | access.PolicyProblem:
-    """Returns a proposed key policy with its warnings, or its error."""
+def _read_proposal(text: str, key: KeyRecord, region: RegionRecord) -> Document | access.PolicyProblem:
+    """Returns a proposed key policy, or its error."""
     if problem := unsupported_character(text):
         return problem
     try:
@@ -181,7 +182,7 @@ def _read_proposal(
         check_ordinary_cost(document)
     except KmsError as error:
         return located(text, error)
-    return document, warnings_of(text, document)
+    return document
 
 
 def _authorised_key(call: Invocation, reference: str) -> tuple[KeyRecord, bool]:

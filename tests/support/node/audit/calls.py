@@ -319,6 +319,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "GetRoleAccess": _fixed(RoleNames=["app"]),
     "SimulateAccess": _fixed(Principal="user/admin", ActionName="kms:ListKeys"),
     "GetCallerPermissions": _fixed(ActionNames=["kms:ListKeys"]),
+    "CheckSessionClaims": _fixed(Issuers=["id.example"]),
     "RegisterHsmCluster": _new_cluster,
     "DeregisterHsmCluster": _cluster,
     "CreateCustomKeyStore": _new_store,

@@ -284,7 +284,7 @@ def test_reads_but_describe_take_no_aliases() -> None:
     on_none = {"ListKeys", "ListRetirableGrants", "DescribeCustomKeyStores", "ListHsmClusters", "SimulateAccess"}
     on_none.add("SearchKeys")
     on_none.add("ListRoleSessions")
-    on_none.add("ListNodes")
+    on_none |= {"ListNodes", "CheckSessionClaims"}
     on_none |= {"GetCallerPermissions", "GetIdentityAccess", "GetRoleAccess", "GetAuthorizationDetails"}
     on_none |= {"GetResources", "LookupEvents", "GetUsage", "VerifyTrail"}
     assert reads == ON_A_KEY.keys() | on_none

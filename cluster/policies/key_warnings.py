@@ -1,0 +1,70 @@
+"""Finds the condition keys of a valid policy that no request has, for the warnings that its author gets.
+
+A claim of an unregistered issuer is no reason to reject a policy: the issuer may be registered later.
+"""
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
+from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE
+from keycluster.cluster.policies.document import Document, LazyTests, Statement
+from keycluster.cluster.wire.access import (
+    CHECKED_ISSUER_CHARACTERS_MAX,
+    CHECKED_ISSUERS_MAX,
+    CheckSessionClaimsResponse,
+)
+
+QUOTED_CHARACTERS_MAX: Final = 200
+
+
+class KeyWarning(NamedTuple):
+    statement: int
+    """The statement's position in the policy, counted from 1."""
+    key: str
+    message: str
+
+
+def issuers_to_check(document: Document) -> tuple[str, ...]:
+    """Returns the issuers in the policy's `ISSUER:sub` and `ISSUER:aud` keys, as many as one request can check."""
+    named = (issuer for statement in _statements(document) for _, issuer in statement.session_claims)
+    return tuple(dict.fromkeys(issuer[:CHECKED_ISSUER_CHARACTERS_MAX] for issuer in named))[:CHECKED_ISSUERS_MAX]
+
+
+def key_warnings(document: Document, claims: CheckSessionClaimsResponse | None) -> Iterator[KeyWarning]:
+    """`claims` is the region's response for `issuers_to_check`, or None if there is none."""
+    checked = frozenset(issuers_to_check(document))
+    for number, statement in enumerate(_statements(document), 1):
+        for key in statement.unknown_keys:
+            quoted = key[:QUOTED_CHARACTERS_MAX]
+            yield KeyWarning(
+                number, key, f"no request here has {quoted}, so access that depends on it is never allowed"
+            )
+        for key, issuer in statement.session_claims:
+            if message := _claim_problem(key[:QUOTED_CHARACTERS_MAX], issuer, checked, claims):
+                yield KeyWarning(number, key, message)
+
+
+def _claim_problem(key: str, issuer: str, checked: Collection[str], claims: CheckSessionClaimsResponse | None) -> str:
+    issuer = issuer[:CHECKED_ISSUER_CHARACTERS_MAX]
+    if claims is None or issuer not in checked:
+        return f"the issuer in {key} wasn't checked. It must be registered in the policy's region"
+    causes = [] if claims.sessions_have_claims else [f" until the region is at version {SESSION_FACTS_SINCE}"]
+    if issuer in claims.unregistered_issuers:
+        causes.append(
+            f": https://{issuer} isn't a registered issuer. Compare the spelling, the path's case and any final slash "
+            "with the tokens' iss claim"
+        )
+    return f"no request here has {key}{', and even then'.join(causes)}" if causes else ""
+
+
+def _statements(document: Document) -> Iterator[Statement]:
+    """Yields the statements, and compiles those that the parser left for later if they are valid."""
+    meter = Meter(DECISION_STEPS_MAX)
+    for statement in document.statements:
+        compiled = statement
+        if statement.tests and isinstance(lazy := statement.tests[0], LazyTests):
+            with suppress(ValueError, OverBudget):
+                compiled = lazy.read(meter)
+        yield compiled

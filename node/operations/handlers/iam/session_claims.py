@@ -1,0 +1,25 @@
+"""The handler of `CheckSessionClaims`: reports whether sessions can have the `ISSUER:sub` keys that a policy tests.
+
+It needs no permission. It confirms only the issuers that the caller names, as the error for an unsigned token does, and
+reads no account's providers.
+"""
+
+from typing import Final
+
+from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.wire.access import CheckSessionClaimsRequest, CheckSessionClaimsResponse
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+
+
+def check_session_claims(call: Invocation, request: CheckSessionClaimsRequest) -> CheckSessionClaimsResponse:
+    view = call.node.view
+    return CheckSessionClaimsResponse(
+        sessions_have_claims=call.node.region_record.version >= SESSION_FACTS_SINCE,
+        unregistered_issuers=tuple(
+            name for name in request.issuers if view.get(Table.ISSUERS, f"https://{name}".encode()) is None
+        ),
+    )
+
+
+HANDLERS: Final[dict[str, Handler]] = {"CheckSessionClaims": check_session_claims}
