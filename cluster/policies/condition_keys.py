@@ -76,7 +76,7 @@ class ConditionKey:
     since: int = FIRST
     """The region version from which a policy with this key can be stored."""
     issuer: str = ""
-    """For a token's claim in a trust policy: the issuer as the policy spells it (`fold_host`)."""
+    """The issuer of a token's claim, as a trust policy spells it (`fold_host`). Empty for other keys."""
 
     @property
     def is_global(self) -> bool:
