@@ -250,7 +250,7 @@ class Spool:
                 await self._begins.wait()
             await trio.sleep(KEPT_S_MAX / 4)
             if self._under_way is not None and trio.current_time() - self._under_way[1] > KEPT_S_MAX:
-                if not self.room.trouble:
+                if not self.room.is_failing:
                     self.room.report(HUNG_TEXT)
                 self._under_way[0].judge(self.room.trouble)
                 self._batch.judge(self.room.trouble)

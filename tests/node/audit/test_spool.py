@@ -174,8 +174,12 @@ async def test_nearly_full_disk_is_left_to_others(nursery: trio.Nursery, autojum
     await nursery.start(spool.run)
     put(spool, 1)
     await spool.kept()
-    assert spool.room.trouble
-    disk.bytes_max = None
+    assert (bool(spool.room.trouble), spool.room.is_failing) == (True, False)
+    disk.delay_s = 60.0
+    await trio.sleep(AGAIN_S + KEPT_S_MAX * 2)
+    assert spool.room.is_failing, "the reserve mustn't hide that the disk hangs"
+    disk.bytes_max, disk.delay_s = None, 0.0
+    await trio.sleep(120.0)
     await trio.sleep(AGAIN_S * 2)
     assert not spool.room.trouble
 
