@@ -113,6 +113,8 @@ class Following:
     """The last content that worked."""
     checked_at: float
     """The time of the last read, on the machine's clock."""
+    waited_seconds: float = 0.0
+    """The time for which clients have waited for the next read, and were closed before it ended."""
 
 
 async def reloaded(source: Source) -> Source:

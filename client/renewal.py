@@ -94,7 +94,7 @@ class RenewingRegion(Region):
             source = self._source = following.source
             self._pool = self._pool.for_credentials(source if isinstance(source, Credentials) else Credentials("", ""))
         self._is_stale = abs(now - following.checked_at) > CHECK_SECONDS
-        self._stale_until = self._clock() + STALE_SECONDS_MAX
+        self._stale_until = self._clock() + STALE_SECONDS_MAX - following.waited_seconds
         self._next_check = now if self._is_stale else following.checked_at + CHECK_SECONDS
         self._new_event = runtime.new_event
         self._wake, self._fetched = runtime.new_event(), runtime.new_event()
@@ -188,6 +188,7 @@ class RenewingRegion(Region):
 
     async def _keep_renewing(self) -> None:
         now, retry_seconds = self._environment.machine_seconds, 0.0
+        began = now()
         try:
             while True:
                 # A client without credentials, as in a fallback region, fetches them only for a call.
@@ -200,7 +201,7 @@ class RenewingRegion(Region):
                 outcome = await self._renew(is_needed=is_needed, may_wait=may_wait)
                 self._finished, self._next_check = self._finished + 1, now() + CHECK_SECONDS
                 if outcome is not _Outcome.WAITING:
-                    self._is_stale, self._following.checked_at = False, now()
+                    self._note_checked()
                 self._notify()
                 if outcome in (_Outcome.RENEWED, _Outcome.UNCHANGED):
                     retry_seconds = 0.0 if outcome is _Outcome.RENEWED else retry_seconds
@@ -213,7 +214,15 @@ class RenewingRegion(Region):
                     self._due = now() + retry_seconds
                 await anyio.sleep(min(retry_seconds, PAUSE_SECONDS_MAX))
         finally:
+            if self._is_stale:  # Otherwise each short-lived client would wait again for a source that hangs.
+                self._following.waited_seconds += abs(now() - began)
+                if self._following.waited_seconds >= STALE_SECONDS_MAX:
+                    self._note_checked()
             self._notify()
+
+    def _note_checked(self) -> None:
+        self._is_stale = False
+        self._following.checked_at, self._following.waited_seconds = self._environment.machine_seconds(), 0.0
 
     def _notify(self) -> None:
         self._fetched.set()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
@@ -321,6 +322,28 @@ def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of
             async with KeyClient(endpoints, environment=replace(REAL, machine_seconds=clock)) as client:
                 await client.create_key()
             assert region.nodes[0].senders == ["old"]
+
+    run(main)
+
+
+def test_short_lived_clients_share_one_wait_for_a_source_that_hangs(run, region_of, clock, monkeypatch):
+    class Moved(Source):
+        async def _reload(self):
+            return Hanging()
+
+    monkeypatch.setattr(renewal, "STALE_SECONDS_MAX", 1.5)
+
+    async def main():
+        async with region_of(1) as region:
+            endpoints = region.endpoints(credentials=Credentials("old", SECRET).renewed_by(Moved()))
+            clock.skipped = 100
+            for _ in range(3):
+                with suppress(errors.NodesUnreachable):
+                    async with KeyClient(
+                        endpoints, timeout=1, environment=replace(REAL, machine_seconds=clock)
+                    ) as client:
+                        await client.create_key()
+            assert set(region.nodes[0].senders) == {"old"}
 
     run(main)
 
