@@ -1,10 +1,9 @@
-"""Finds the condition keys of a valid policy that no request has, for the warnings that its author gets.
+"""Finds the conditions of a valid policy that can't work as written, for the warnings that its author gets.
 
 A claim of an unregistered issuer is no reason to reject a policy: the issuer may be registered later.
 """
 
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
@@ -28,14 +27,16 @@ class KeyWarning(NamedTuple):
 
 def issuers_to_check(document: Document) -> tuple[str, ...]:
     """Returns the issuers in the policy's `ISSUER:sub` and `ISSUER:aud` keys, as many as one request can check."""
-    named = (issuer for statement in _statements(document) for _, issuer in statement.session_claims)
+    named = (issuer for statement, _ in _statements(document) for _, issuer in statement.session_claims)
     return tuple(dict.fromkeys(issuer[:CHECKED_ISSUER_CHARACTERS_MAX] for issuer in named))[:CHECKED_ISSUERS_MAX]
 
 
 def key_warnings(document: Document, claims: CheckSessionClaimsResponse | None) -> Iterator[KeyWarning]:
     """`claims` is the region's response for `issuers_to_check`, or None if there is none."""
     checked = frozenset(issuers_to_check(document))
-    for number, statement in enumerate(_statements(document), 1):
+    for number, (statement, problem) in enumerate(_statements(document), 1):
+        if problem:
+            yield KeyWarning(number, "", problem)
         for key in statement.unknown_keys:
             quoted = key[:QUOTED_CHARACTERS_MAX]
             yield KeyWarning(
@@ -59,12 +60,20 @@ def _claim_problem(key: str, issuer: str, checked: Collection[str], claims: Chec
     return f"no request here has {key}{', and even then'.join(causes)}" if causes else ""
 
 
-def _statements(document: Document) -> Iterator[Statement]:
-    """Yields the statements, and compiles those that the parser left for later if they are valid."""
+def _statements(document: Document) -> Iterator[tuple[Statement, str]]:
+    """Yields the statements, and compiles those that the parser left for later. If that fails, the text says so."""
     meter = Meter(DECISION_STEPS_MAX)
     for statement in document.statements:
-        compiled = statement
+        compiled, problem = statement, ""
         if statement.tests and isinstance(lazy := statement.tests[0], LazyTests):
-            with suppress(ValueError, OverBudget):
+            try:
                 compiled = lazy.read(meter)
-        yield compiled
+                meter.spend(compiled.steps)
+            except OverBudget:
+                problem = "it is too complex, so tag:GetResources is always denied. Use fewer values or wildcards"
+            except ValueError as error:
+                effect = "denies every call of" if statement.is_deny else "never allows"
+                problem = (
+                    f"it can't be evaluated, so it {effect} tag:GetResources: {str(error)[:QUOTED_CHARACTERS_MAX]}"
+                )
+        yield compiled, problem
