@@ -25,7 +25,7 @@ def test_no_import_cycles(graph):
 
 
 def test_no_command_imports_another_command(graph):
-    commands = [module.__name__ for module in MODULES]
+    commands = [f"keycluster.cli.{module}" for module in MODULES]
     assert len(commands) > 10
     assert [pair for pair in permutations(commands, 2) if graph.chain_exists(*pair)] == []
 

@@ -4,13 +4,14 @@ import argparse
 from collections.abc import Iterator
 from pathlib import Path
 
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "completion",
-        help="print a shell completion script",
+        help=SUMMARIES["completion"],
         description="Prints a completion script. For bash, add `source <(keycluster completion bash)` to ~/.bashrc. "
         "For zsh, run `keycluster completion zsh > DIR/_keycluster`, where DIR is in $fpath.",
     )

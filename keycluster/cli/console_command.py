@@ -14,6 +14,7 @@ from keycluster.cli.common.connection import (
     stored_access_key,
 )
 from keycluster.cli.common.console_extra import INSTALL_HINT, LINK_CODE_VARIABLE, has_console_extra
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import CommandFailed, Output, reason
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("console", help="serve the web console", description=DESCRIPTION)
+    parser = commands.add_parser("console", help=SUMMARIES["console"], description=DESCRIPTION)
     parser.add_argument(
         "--listen",
         default=DEFAULT_LISTEN,

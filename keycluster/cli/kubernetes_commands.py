@@ -19,6 +19,7 @@ from keycluster.cli.common.connection import (
 )
 from keycluster.cli.common.key_names import KEY_HELP
 from keycluster.cli.common.node_setup import hardened
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.kubernetes.errors import SetupError
 
@@ -33,9 +34,7 @@ INIT_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser("kubernetes", help="encrypt Secrets, and set up the Helm chart's pods").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    group = noun(commands, "kubernetes")
     kms = region_command(
         group, "run-plugin", "run a KMS plugin that encrypts Secrets", _kms, description=KMS_DESCRIPTION
     )

@@ -4,7 +4,7 @@ import argparse
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.parser import find_command
+from keycluster.cli.parser import RootParser
 from keycluster.client import system
 
 SERVER_COMMANDS: Final = (
@@ -17,10 +17,10 @@ SERVER_COMMANDS: Final = (
 _SYSTEM_NAMES: Final = {"darwin": "macOS", "win32": "Windows"}
 
 
-def mark_server_commands(root: argparse.ArgumentParser) -> None:
-    """Marks the server commands of the complete parser for `check_system`."""
-    for command in SERVER_COMMANDS:
-        find_command(root, command).set_defaults(needs_linux=command)
+def mark_server_commands(root: RootParser) -> None:
+    """Marks the server commands for `check_system`."""
+    for name, parser in root.built_commands(SERVER_COMMANDS):
+        parser.set_defaults(needs_linux=name)
 
 
 def check_system(options: argparse.Namespace) -> None:

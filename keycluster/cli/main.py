@@ -40,7 +40,7 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
                 stream.reconfigure(errors="backslashreplace")
         words = sys.argv[1:] if arguments is None else list(arguments)
         Parser.asks_for_json = "--json" in words
-        options = build_parser().parse_args(words)
+        options = build_parser(words).parse_args(words)
         failed, output = int(options.failed), Output(json=options.json)
         check_system(options)
         with _without_root(options):

@@ -34,6 +34,14 @@ def all_commands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argpars
         yield from all_commands(inner)
 
 
+def top_level_word(command_line: Sequence[str]) -> str:
+    """Returns the current spelling of the first word after `help` and the leading options, or "" if there is none."""
+    rest = list(command_line)
+    while rest and (count := 1 if rest[0] == "help" else _leading_option_length(rest[0])):
+        del rest[:count]
+    return RENAMED_COMMANDS.get(rest[0], rest[0]).partition(" ")[0] if rest else ""
+
+
 class Parser(argparse.ArgumentParser):
     """Reports a wrong command line in one line, or as JSON if --json is given."""
 
@@ -100,6 +108,12 @@ class RootParser(Parser):
     """Shows the commands in groups, and normalises the command line before argparse reads it."""
 
     groups: "list[tuple[str, list[argparse.Action]]]"
+    complete_words: set[str]
+    """The top-level words whose commands have all been added. The others serve only for this parser's help."""
+
+    def built_commands(self, names: Iterable[str]) -> Iterator[tuple[str, argparse.ArgumentParser]]:
+        """Yields the name and the parser of each named command that is below one of `complete_words`."""
+        return ((name, find_command(self, name)) for name in names if name.split()[0] in self.complete_words)
 
     def format_help(self) -> str:
         formatter = self._get_formatter()
@@ -132,9 +146,8 @@ class RootParser(Parser):
         rest, leading = list(words), []
         while rest and (inner := subcommands(parser)):
             word = rest[0]
-            flag, equals, _ = word.partition("=")
-            if flag in LEADING_OPTIONS:
-                count = 1 if equals else 1 + LEADING_OPTIONS[flag]
+            flag = word.partition("=")[0]
+            if count := _leading_option_length(word):
                 leading += rest[:count]
                 del rest[:count]
             elif word in inner:
@@ -166,6 +179,14 @@ def _warn_of_mistyped_verb(noun: argparse.ArgumentParser, options: argparse.Name
             spellings = {verb: f"{name} {verb}" for verb in verbs} | {"help": f"{name} --help"}
             advice = _suggestion(word, spellings) or f"; the commands of `{name}` are {', '.join(verbs)}"
             print(f"warning: {word[:40]!r} is taken as a file name, not as a command{advice}", file=sys.stderr)
+
+
+def _leading_option_length(word: str) -> int:
+    """Returns the number of words in the leading option that begins with `word`, or 0 if it is no such option."""
+    flag, equals, _ = word.partition("=")
+    if flag not in LEADING_OPTIONS:
+        return 0
+    return 1 if equals else 1 + LEADING_OPTIONS[flag]
 
 
 def _name(parser: argparse.ArgumentParser) -> str:

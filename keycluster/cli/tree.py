@@ -1,43 +1,15 @@
-"""Builds the tree of commands."""
+"""Builds the tree of commands, or only the branch that a command line needs."""
 
 import argparse
+from collections.abc import Sequence
+from importlib import import_module
 from typing import Any, Final, NoReturn
 
-from keycluster.cli import completion_command, console_command, kubernetes_commands
-from keycluster.cli.access import (
-    account_commands,
-    grant_commands,
-    iam_commands,
-    organisation_commands,
-    service_commands,
-)
-from keycluster.cli.audit import audit_commands, usage_command
-from keycluster.cli.backup import archive_commands, backup_commands, confirm_restore
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.destructive import mark_destructive_commands
-from keycluster.cli.dev import dev_command
-from keycluster.cli.hsm import hsm_commands, key_store_commands
-from keycluster.cli.keys import data_commands, key_commands, signature_commands
 from keycluster.cli.linux_only import mark_server_commands
 from keycluster.cli.old_spellings import RENAMED_FLAGS
-from keycluster.cli.parser import Parser, RootParser, find_command
-from keycluster.cli.region import (
-    address_commands,
-    admin_commands,
-    config_commands,
-    confirm_time,
-    doctor_command,
-    endpoints_command,
-    env_command,
-    generated_configs,
-    link_commands,
-    node_commands,
-    ready_command,
-    rotation_commands,
-    seal_command,
-    template_command,
-)
-from keycluster.cli.region.setup import command as setup_command
-from keycluster.cli.testing import bench_command, simulate_command, torture_command
+from keycluster.cli.parser import Parser, RootParser, top_level_word
 
 DESCRIPTION: Final = (
     "A self-hosted key management service, compatible with AWS KMS. To try it, run `keycluster dev --dir DIR`."
@@ -56,18 +28,46 @@ GROUPS: Final = {
     "tests and benchmarks of Keycluster itself": ("test",),
 }
 """The top-level words, in the order of --help."""
-MODULES: Final = (
-    dev_command, setup_command, doctor_command, console_command, env_command, completion_command,
-    key_commands, data_commands, signature_commands,
-    iam_commands, grant_commands, account_commands, organisation_commands, service_commands,
-    audit_commands, usage_command,
-    node_commands, backup_commands, confirm_restore, archive_commands, admin_commands, confirm_time, ready_command,
-    address_commands, rotation_commands, link_commands, config_commands, generated_configs, seal_command,
-    template_command, endpoints_command, kubernetes_commands,
-    hsm_commands, key_store_commands,
-    bench_command, simulate_command, torture_command,
-)  # fmt: skip
-"""The modules that add commands. A noun's help lists its verbs in this order."""
+MODULES: Final = {
+    "dev.dev_command": ("dev",),
+    "region.setup.command": ("setup",),
+    "region.doctor_command": ("doctor",),
+    "console_command": ("console",),
+    "region.env_command": ("env",),
+    "completion_command": ("completion",),
+    "keys.key_commands": ("alias", "key"),
+    "keys.data_commands": ("data",),
+    "keys.signature_commands": ("data", "key"),
+    "access.iam_commands": ("iam",),
+    "access.grant_commands": ("grant",),
+    "access.account_commands": ("account",),
+    "access.organisation_commands": ("account",),
+    "access.service_commands": ("service",),
+    "audit.audit_commands": ("audit",),
+    "audit.usage_command": ("audit",),
+    "region.node_commands": ("node", "region"),
+    "backup.backup_commands": ("backup", "recovery-key", "region"),
+    "backup.confirm_restore": ("region",),
+    "backup.archive_commands": ("region",),
+    "region.admin_commands": ("access-key", "account", "node", "region", "status"),
+    "region.confirm_time": ("region",),
+    "region.ready_command": ("node",),
+    "region.address_commands": ("region",),
+    "region.rotation_commands": ("region",),
+    "region.link_commands": ("region",),
+    "region.config_commands": ("config",),
+    "region.generated_configs": ("config",),
+    "region.seal_command": ("seal",),
+    "region.template_command": ("config",),
+    "region.endpoints_command": ("endpoints",),
+    "kubernetes_commands": ("kubernetes",),
+    "hsm.hsm_commands": ("hsm",),
+    "hsm.key_store_commands": ("key-store",),
+    "testing.bench_command": ("test",),
+    "testing.simulate_command": ("test",),
+    "testing.torture_command": ("test",),
+}
+"""The modules that add commands, and the top-level words below which they do. A noun lists its verbs in this order."""
 
 
 class _Version(argparse.Action):
@@ -80,19 +80,34 @@ class _Version(argparse.Action):
         parser.exit()
 
 
-def build_parser() -> RootParser:
+def build_parser(command_line: Sequence[str] | None = None) -> RootParser:
+    """Returns a parser for all commands, or one that is good only for `command_line` and much faster to build."""
     parser = RootParser(prog="keycluster", description=DESCRIPTION, epilog=EPILOG)
     parser.add_argument("-V", "--version", action=_Version, nargs=0, help="show the version and exit")
     parser.set_defaults(failed=1, root_parser=parser)
+    parser.complete_words = set(SUMMARIES) if command_line is None else _needed_words(command_line)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=Parser)
-    for module in MODULES:
-        module.add_to(commands)
+    for module, words in MODULES.items():
+        if not parser.complete_words.isdisjoint(words):
+            import_module(f"keycluster.cli.{module}").add_to(commands)
+    for word, summary in SUMMARIES.items():
+        if word not in commands.choices:
+            commands.add_parser(word, help=summary)
     entries = {entry.dest: entry for entry in commands._choices_actions}
     parser.groups = [(title, [entries[word] for word in words]) for title, words in GROUPS.items()]
-    for command, renamed in RENAMED_FLAGS.items():
+    for name, command in parser.built_commands(RENAMED_FLAGS):
         # Only parsing uses this index. Help and completion read each action's own flags.
-        index = find_command(parser, command)._option_string_actions
-        index.update({old: index[new] for old, new in renamed.items()})
+        index = command._option_string_actions
+        index.update({old: index[new] for old, new in RENAMED_FLAGS[name].items()})
     mark_destructive_commands(parser)
     mark_server_commands(parser)
     return parser
+
+
+def _needed_words(command_line: Sequence[str]) -> set[str]:
+    """Returns the top-level words whose commands must be built to parse and run a command line."""
+    word = top_level_word(command_line)
+    if word in ("", "-h", "--help", "-V", "--version"):
+        return set()
+    # A completion script lists all commands, and the suggestion for an unknown word may be any of them.
+    return {word} if word in SUMMARIES and word != "completion" else set(SUMMARIES)

@@ -5,7 +5,6 @@ import hmac
 import json
 import os
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,6 @@ from tests.support.region.shell import Shell
 
 LONG = os.urandom(signature_inputs.PIECE_BYTES + 1)
 PSS = padding.PSS(padding.MGF1(hashes.SHA256()), 32)
-build_once = cache(command_line.build_parser)  # Building the parser takes longer than most commands.
 
 
 class Desk(Shell):
@@ -53,7 +51,6 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 @pytest.fixture
 def desk(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Desk:
     monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(region.endpoints_file))
-    monkeypatch.setattr(command_line, "build_parser", build_once)
     monkeypatch.chdir(tmp_path)
     Path("message").write_bytes(b"release 1.0")
     return Desk(capfd)

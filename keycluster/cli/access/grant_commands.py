@@ -7,6 +7,7 @@ import keycluster
 from keycluster.cli.common.arguments import context_of
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.key_names import KEY_HELP, with_key
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.policy_documents import whole_arn
 
@@ -18,9 +19,7 @@ WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or s
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    grants = commands.add_parser("grant", help="manage grants on a key").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    grants = noun(commands, "grant")
     create = region_command(grants, "create", "grant a principal operations on a key, and print the grant id", _create)
     create.add_argument("key", metavar="KEY", help=KEY_HELP)
     create.add_argument("who", metavar="WHO", help=WHO)

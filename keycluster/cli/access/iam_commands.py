@@ -17,6 +17,7 @@ from keycluster.cli.access import (
 )
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.new_credentials import add_file_options
+from keycluster.cli.common.nouns import SUMMARIES
 
 DESCRIPTION: Final = (
     "Manages IAM users, roles and policies, which work as in AWS. See docs/access/policies.md for examples."
@@ -28,9 +29,7 @@ REVOKE_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser(
-        "iam", help="manage IAM users, roles, policies and access keys", description=DESCRIPTION
-    )
+    parser = commands.add_parser("iam", help=SUMMARIES["iam"], description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     iam_identities.add_users(_group(group, "user", "manage IAM users"))
     iam_identities.add_roles(_group(group, "role", "manage IAM roles"))

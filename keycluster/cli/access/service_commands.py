@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_services
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 
 if TYPE_CHECKING:
@@ -13,9 +14,7 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    services = commands.add_parser(
-        "service", help="manage services that use keys on behalf of other accounts"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    services = noun(commands, "service")
     create = region_command(services, "create", "register a service and print its access key (operators only)", _create)
     create.add_argument("name", metavar="NAME", help="2 to 32 lowercase letters and digits, such as objects")
     create.add_argument("--account", metavar="DIGITS", help="the service's own account (default: a new one)")

@@ -79,9 +79,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     add_asking_options(restore)
     restore.add_argument("--json", action="store_true", help="print JSON")
     restore.set_defaults(run=_restore)
-    recovery_key = commands.add_parser(
-        "recovery-key", help="manage the recovery key, which decrypts backups"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    recovery_key = noun(commands, "recovery-key")
     region_command(
         recovery_key, "status", "show the recovery key's id and the last verified backup", _recovery_key_status
     )
@@ -122,9 +120,7 @@ def _until(text: str) -> "Until":
 
 
 def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser("backup", help="back up a region, or verify a backup").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    group = noun(commands, "backup")
     create = region_command(group, "create", "back up a region", _backup, description=CREATE_DESCRIPTION)
     create.usage = "%(prog)s (FILE | --to PLACE) [options]"
     create.add_argument("words", nargs="*", metavar="FILE", help="the backup file to write")

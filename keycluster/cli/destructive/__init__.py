@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
-from keycluster.cli.parser import find_command
+from keycluster.cli.parser import RootParser
 
 if TYPE_CHECKING:
     from keycluster.client.impacts import Impact
@@ -24,9 +24,8 @@ LOOKUP_S_MAX = 3.0
 _Run = Callable[[argparse.Namespace, Output], int | None]
 
 
-def mark_destructive_commands(root: argparse.ArgumentParser) -> None:
-    for name in (*REGION_DRY_RUNS, *HSM_DRY_RUNS):
-        parser = find_command(root, name)
+def mark_destructive_commands(root: RootParser) -> None:
+    for name, parser in root.built_commands((*REGION_DRY_RUNS, *HSM_DRY_RUNS)):
         parser.add_argument(
             "--dry-run", action="store_true", help="change nothing; show the effect, the last use and how to undo it"
         )

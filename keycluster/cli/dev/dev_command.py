@@ -5,6 +5,7 @@ import gc
 from pathlib import Path
 
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 
 DEV_DESCRIPTION = (
@@ -15,7 +16,7 @@ DEV_DESCRIPTION = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    dev = commands.add_parser("dev", help="run a local region for development and testing", description=DEV_DESCRIPTION)
+    dev = commands.add_parser("dev", help=SUMMARIES["dev"], description=DEV_DESCRIPTION)
     dev.add_argument(
         "--dir",
         type=Path,

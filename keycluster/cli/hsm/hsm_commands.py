@@ -14,6 +14,7 @@ from typing import Final
 
 from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.node_setup import hardened
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 from keycluster.cli.hsm import application_commands, custody_commands, pkcs11_commands
 
@@ -73,7 +74,7 @@ Run = Callable[[argparse.Namespace, Output], int | None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("hsm", help="run and administer dedicated HSM nodes", description=DESCRIPTION)
+    parser = commands.add_parser("hsm", help=SUMMARIES["hsm"], description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_node(group)
     _add_probe(group)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.key_names import find_store, store_id_of
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.text_files import read_text_file
 
@@ -27,9 +28,7 @@ CAUSES: Final = {
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    stores = commands.add_parser(
-        "key-store", help="manage custom key stores backed by your HSM cluster"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    stores = noun(commands, "key-store")
     create = region_command(stores, "create", "create a store for a registered HSM cluster, and print its id", _create)
     create.add_argument("name", metavar="NAME", help="the store's name")
     create.add_argument("--cluster", required=True, metavar="ID", help="the id that `hsm register` printed")

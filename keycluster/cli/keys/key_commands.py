@@ -36,9 +36,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     key_regions.add_to(partial(_command, key))
     key_failover.add_to(key)
     _add_tags(key)
-    alias = commands.add_parser("alias", help="manage key aliases").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    alias = noun(commands, "alias")
     _add_aliases(alias)
 
 

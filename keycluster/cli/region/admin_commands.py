@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_access_keys
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
-from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.nouns import SUMMARIES, noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.region.node_removal import DRAIN_S, check_records, is_drained
 from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
@@ -24,7 +24,7 @@ RECOVER = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    region_command(commands, "status", "show the region's health, its leader, and the state of every node", _status)
+    region_command(commands, "status", SUMMARIES["status"], _status)
     token = region_command(
         noun(commands, "node"), "create-token", "print a single-use join token, valid for one hour", _token
     )
@@ -52,9 +52,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     transfer.add_argument(
         "node", metavar="NODE", nargs="?", help="the new leader (default: the voter with the longest log)"
     )
-    access_key = commands.add_parser("access-key", help="manage root and operator access keys").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    access_key = noun(commands, "access-key")
     create = region_command(
         access_key, "create", "create an access key; its secret is shown only once", _create_access_key
     )

@@ -4,6 +4,7 @@ import argparse
 from typing import Final
 
 from keycluster.cli.common.connection import region_command
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 
 DESCRIPTION: Final = (
@@ -15,9 +16,7 @@ DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = region_command(
-        commands, "doctor", "check whether the region is fit for production", _doctor, description=DESCRIPTION
-    )
+    parser = region_command(commands, "doctor", SUMMARIES["doctor"], _doctor, description=DESCRIPTION)
     parser.add_argument(
         "--ignore",
         action="append",

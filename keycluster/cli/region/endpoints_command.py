@@ -10,6 +10,7 @@ from typing import Final
 from keycluster.cli.common.addresses import current_entry, update_endpoints_file
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 
 DESCRIPTION: Final = (
@@ -26,9 +27,7 @@ _PROVIDER_FIELDS: Final = ("role_arn", "web_identity_token_file", "credential_so
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser(
-        "endpoints", help="manage the endpoints file that clients use to find a region"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    group = noun(commands, "endpoints")
     region_command(
         group, "update", "write the region's current nodes to the endpoints file", _update, description=DESCRIPTION
     )

@@ -19,6 +19,7 @@ from keycluster.cli.common.connection import (
     read_region,
     stored_access_key,
 )
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import CommandFailed, Output
 
 DESCRIPTION: Final = (
@@ -41,9 +42,7 @@ _PROFILE_SETTINGS: Final = {
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser(
-        "env", help="print environment variables or a profile for AWS's SDKs and tools", description=DESCRIPTION
-    )
+    parser = commands.add_parser("env", help=SUMMARIES["env"], description=DESCRIPTION)
     parser.add_argument("--json", action="store_true", help="print the variables as JSON")
     parser.add_argument(
         "--format",

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.common.node_setup import hardened
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
 
 if TYPE_CHECKING:
@@ -37,9 +38,7 @@ TEST_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser("seal", help="manage the seals that protect a node's secrets").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    group = noun(commands, "seal")
     parsers = {}
     for name, help_text, description, run in (
         ("list", "list a node's seals", LIST_DESCRIPTION, _list),

@@ -7,7 +7,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, redirect_stderr
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -24,7 +24,6 @@ from tests.support.node.key_stores.registering import write_endpoints
 from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 from tests.support.ports import free_port
 
-_PARSER = cache(cli_main.build_parser)
 SEAL_SCRIPT = f"#!/bin/sh\necho {'0123456789abcdef' * 2}\n"
 
 
@@ -105,7 +104,6 @@ async def _impatient() -> AsyncIterator[None]:
         patch.setattr(self_test, "PAUSE_S", 0.01)
         patch.setattr(disk_space, "MEASURE_EVERY_S", 0.1)
         patch.setattr(node_reports, "POLL_S", 0.02)
-        patch.setattr(cli_main, "build_parser", _PARSER)
         yield
 
 

@@ -7,6 +7,7 @@ from typing import Final
 from keycluster.cli.common.arguments import public_url
 from keycluster.cli.common.installation import CONFIG, DATA
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
+from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.recovery_shares import add_share_options
 
@@ -23,7 +24,7 @@ SEAL_HELP: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("setup", help="set up this machine as a production node", description=DESCRIPTION)
+    parser = commands.add_parser("setup", help=SUMMARIES["setup"], description=DESCRIPTION)
     parser.set_defaults(drops_root_itself=True, run=_run)
     parser.add_argument("--json", action="store_true", help="print JSON, and ask nothing")
     goal = parser.add_mutually_exclusive_group()
