@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar
 
 from keycluster.client import system
 from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
-from keycluster.client.envelope.streams import Progress
+from keycluster.client.envelope.results import Progress
 from keycluster.client.errors import ClientClosed
 from keycluster.client.key_client import KeyClient
 from keycluster.client.pagination import blocking_pages

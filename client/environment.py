@@ -9,13 +9,14 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
-
-from cryptography.hazmat.primitives.asymmetric import ec
+from typing import TYPE_CHECKING, Protocol
 
 from keycluster.client import system
 from keycluster.client.transport import SecureStream, client_context
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric import ec
 
 
 class Stream(Protocol):
@@ -65,7 +66,7 @@ class ClientEnvironment:
     """Returns the request id that makes a write idempotent. Called once per write, in the caller's task."""
     new_jitter: Callable[[], random.Random]
     """Returns a generator for backoff and node selection. Not for secrets."""
-    new_signing_key: Callable[[], ec.EllipticCurvePrivateKey]
+    new_signing_key: Callable[[], "ec.EllipticCurvePrivateKey"]
     """Generates a P-384 key for signing one message."""
     machine_seconds: Callable[[], float]
     """Reads a clock that counts while the machine is suspended, which the event loop's clock may not."""
@@ -75,11 +76,17 @@ def _connect_by(ca_file: str) -> Connect:
     return partial(SecureStream.connect, context=client_context(ca_file))
 
 
+def _new_signing_key() -> "ec.EllipticCurvePrivateKey":
+    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415  # Only envelope encryption needs it.
+
+    return ec.generate_private_key(ec.SECP384R1())
+
+
 REAL = ClientEnvironment(
     connect_by=_connect_by,
     random_bytes=os.urandom,
     new_request_id=partial(os.urandom, REQUEST_ID_BYTES),
     new_jitter=random.Random,
-    new_signing_key=partial(ec.generate_private_key, ec.SECP384R1()),
+    new_signing_key=_new_signing_key,
     machine_seconds=system.machine_seconds,
 )

@@ -1,27 +1,29 @@
-"""`KeyClient`, the async client for trio and asyncio."""
+"""`KeyClient`, the async client for trio and asyncio.
+
+Envelope encryption and the IAM operations are imported on first use. They would add a fifth to a short program's CPU
+time.
+"""
 
 import math
 import os
 import weakref
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import cached_property
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from keycluster.client.aliases import call_with_alias, needs_lookup
 from keycluster.client.calls import Operation, R
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
-from keycluster.client.envelope import streams
 from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
-from keycluster.client.envelope.decryptor import FRAME_BYTES_MAX_DEFAULT
 from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
-from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, Suite
+from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, FRAME_BYTES_MAX_DEFAULT, Suite
 from keycluster.client.envelope.regions import RegionList
-from keycluster.client.envelope.streams import EnvelopeResult, Progress
+from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.failover import Failover
-from keycluster.client.iam import IamOperations
 from keycluster.client.nodes import NodeStatistics
 from keycluster.client.operations import Operations
 from keycluster.client.region import Region
@@ -30,6 +32,10 @@ from keycluster.client.sts import StsOperations
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.frames import USER_AGENT_CHARS_MAX
 from keycluster.cluster.wire.operations import Shape
+
+if TYPE_CHECKING:
+    from keycluster.client.envelope.streams import DataKeys
+    from keycluster.client.iam import IamOperations
 
 TIMEOUT_SECONDS = 10.0  # Covers several failovers: an election takes 1 s, a dead node's lease another.
 FOR_EVER_SECONDS = 1e9  # Thirty years, in place of `math.inf`: deadlines are computed with it.
@@ -44,10 +50,15 @@ class RegionOperations(Operations):
         self._timeout = _finite(timeout)
         self._only_at = only_at
         self._failover: Failover | None = None
-        self.iam = IamOperations(self)
-        """IAM operations: users, roles and their policies."""
         self.sts = StsOperations(self)
         """STS operations: the caller's identity and temporary credentials."""
+
+    @cached_property
+    def iam(self) -> "IamOperations":
+        """IAM operations: users, roles and their policies."""
+        from keycluster.client.iam import IamOperations
+
+        return IamOperations(self)
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
@@ -140,7 +151,7 @@ class KeyClient(RegionOperations):
         if data_key_cache is not None:
             self._data_keys = DataKeyCache(data_key_cache, now=environment.machine_seconds)
         # A proxy, because a reference cycle would delay the finalisation of a client that wasn't closed.
-        clients: dict[str, streams.DataKeys] = {endpoints.region: weakref.proxy(self)}
+        clients: dict[str, DataKeys] = {endpoints.region: weakref.proxy(self)}
         self._fallbacks: list[KeyClient] = []
         for other in (*fallback_regions, *failover_regions):
             if other.region in clients:
@@ -269,6 +280,8 @@ class KeyClient(RegionOperations):
         `progress` is called with the number of bytes read so far. Neither file is closed. Raises the errors of
         `generate_data_key` and of the files.
         """
+        from keycluster.client.envelope import streams
+
         return await streams.encrypt_stream(
             self,
             source,
@@ -300,6 +313,8 @@ class KeyClient(RegionOperations):
         frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
         errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions.
         """
+        from keycluster.client.envelope import streams
+
         return await streams.decrypt_stream(
             self,
             source,
@@ -324,6 +339,8 @@ class KeyClient(RegionOperations):
 
         A `str` is encoded as UTF-8. `decrypt_text` always returns bytes.
         """
+        from keycluster.client.envelope import streams
+
         return await streams.encrypt_text(
             self,
             _utf8(plaintext) if isinstance(plaintext, str) else plaintext,
@@ -338,6 +355,8 @@ class KeyClient(RegionOperations):
         self, text: str, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
     ) -> bytes:
         """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
+        from keycluster.client.envelope import streams
+
         return await streams.decrypt_text(
             self, text, key_id=key_id, encryption_context=encryption_context, cache=self._cache(), regions=self._regions
         )

@@ -4,10 +4,9 @@
 from collections.abc import Mapping, Sequence
 
 from keycluster.client.blocking import BlockingCall, BlockingMethods, BlockingRunner
-from keycluster.client.envelope.decryptor import FRAME_BYTES_MAX_DEFAULT
 from keycluster.client.envelope.files import Sink, Source
-from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, Suite
-from keycluster.client.envelope.streams import EnvelopeResult, Progress
+from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, FRAME_BYTES_MAX_DEFAULT, Suite
+from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.iam import IamOperations
 from keycluster.client.operations import Operations
 from keycluster.client.sts import StsOperations

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from keycluster.client.endpoints import Endpoints, EndpointsFile, NodeAddress, read_endpoints
     from keycluster.client.envelope.data_keys import DataKeyCacheLimits
     from keycluster.client.envelope.format import Suite
-    from keycluster.client.envelope.streams import EnvelopeResult
+    from keycluster.client.envelope.results import EnvelopeResult
     from keycluster.client.key_client import KeyClient, RegionOperations
     from keycluster.client.nodes import NodeStatistics
     from keycluster.client.private_keys import (
@@ -75,7 +75,7 @@ _MODULES = {
     "DataKeyCacheLimits": "client.envelope.data_keys",
     "Endpoints": "client.endpoints",
     "EndpointsFile": "client.endpoints",
-    "EnvelopeResult": "client.envelope.streams",
+    "EnvelopeResult": "client.envelope.results",
     "FetchedCredentials": "client.credentials",
     "GrantConstraints": "cluster.wire.operations",
     "Hsm": "cluster.wire.hsm_clusters",

@@ -22,7 +22,7 @@ HANDWRITTEN: Final = (
     "client/private_keys.py",
     "client/envelope/data_keys.py",
     "client/envelope/format.py",
-    "client/envelope/streams.py",
+    "client/envelope/results.py",
 )
 """The modules that are read from the checkout. The others come from the same run of the generator."""
 
@@ -61,7 +61,7 @@ _TYPES: Final = (
     ("credentials", "CredentialProvider"),
     ("credentials", "FetchedCredentials"),
     ("envelope/data_keys", "DataKeyCacheLimits"),
-    ("envelope/streams", "EnvelopeResult"),
+    ("envelope/results", "EnvelopeResult"),
     ("envelope/format", "Suite"),
     ("nodes", "NodeStatistics"),
 )

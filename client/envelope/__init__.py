@@ -9,5 +9,6 @@ decryptor.py   incremental decryption, without I/O
 data_keys.py   the optional data key cache
 regions.py     multi-Region keys, and the order in which regions are asked to decrypt
 files.py       one interface for blocking and async files
+results.py     the types of progress reports and results
 streams.py     encryption and decryption of files with a region's keys, for `KeyClient`
 """

@@ -10,12 +10,14 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from keycluster.client.envelope.format import Suite, encode_context
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric import ec
 
 USES_MAX: Final = 1 << 32  # AWS's limit.
 BYTES_MAX: Final = (1 << 63) - 1  # Likewise.
@@ -62,7 +64,7 @@ class DataKey:
     """The ARN of the KMS key that wraps it."""
     context: Mapping[str, str]
     """Its encryption context: the caller's pairs and, for signed messages, the public key."""
-    signing_key: ec.EllipticCurvePrivateKey | None
+    signing_key: "ec.EllipticCurvePrivateKey | None"
 
 
 @dataclass(slots=True)

@@ -11,6 +11,7 @@ from typing import BinaryIO
 from cryptography.exceptions import InvalidTag
 
 from keycluster.client.envelope.format import (
+    FRAME_BYTES_MAX_DEFAULT,
     FRAMES_MAX,
     LAST_FRAME,
     NONCE_BYTES,
@@ -29,7 +30,6 @@ from keycluster.client.envelope.format import (
 from keycluster.client.envelope.keys import SIGNATURE_BYTES_MAX, MessageKeys, Verifier
 from keycluster.client.errors import EnvelopeError
 
-FRAME_BYTES_MAX_DEFAULT = 32 * 1024 * 1024  # A whole frame is held in memory until its tag has verified.
 NOTHING_UNWRITTEN: Mapping[str, str] = MappingProxyType({})
 HEADER_PORTION_BYTES = 16 * 1024  # More than most headers have.
 

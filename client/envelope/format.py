@@ -29,6 +29,7 @@ CONTEXT_BYTES_MAX = 0xFFFF  # Its length is a u16.
 KEYS_MAX = 32  # Decrypting may take one call for each. AWS's SDK has no limit unless it is given one.
 KEY_PART_BYTES_MAX = 8192  # For provider, provider info and encrypted key each. KMS ciphertexts have 6,144 at most.
 FRAME_BYTES_DEFAULT = 64 * 1024  # AWS's 4 KiB would end at 2^32 frames = 16 TiB; this ends at 256 TiB, and is quicker.
+FRAME_BYTES_MAX_DEFAULT = 32 * 1024 * 1024  # A whole frame is held in memory until its tag has verified.
 FRAME_BYTES_MAX = 0x7FFF_FFFF  # AWS's limit.
 FRAMES_MAX = 0xFFFF_FFFE  # 0xFFFFFFFF in place of a sequence number marks the last frame.
 

@@ -7,16 +7,16 @@ of `PORTION_BYTES`, and also read and write blocking files. Async files are awai
 import base64
 import binascii
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
 from keycluster.client.envelope.data_keys import DataKey, DataKeyCache
-from keycluster.client.envelope.decryptor import FRAME_BYTES_MAX_DEFAULT, BodyReader, HeaderReader
+from keycluster.client.envelope.decryptor import BodyReader, HeaderReader
 from keycluster.client.envelope.encryptor import MessageEncryptor
 from keycluster.client.envelope.files import AsyncSink, AsyncSource, FileAdapter, Sink, Source, in_thread
 from keycluster.client.envelope.format import (
     FRAME_BYTES_DEFAULT,
+    FRAME_BYTES_MAX_DEFAULT,
     MESSAGE_ID_BYTES,
     PROVIDER,
     PUBLIC_KEY_NAME,
@@ -27,6 +27,7 @@ from keycluster.client.envelope.format import (
 )
 from keycluster.client.envelope.keys import DATA_KEY_BYTES, Signer
 from keycluster.client.envelope.regions import RegionList
+from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.errors import (
     DeadlineExceeded,
@@ -40,9 +41,6 @@ from keycluster.client.related_keys import are_related
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
 PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
-
-Progress = Callable[[int], None]
-"""Called on the event loop after each chunk, with the number of bytes read so far."""
 
 
 class DataKeys(Protocol):
@@ -59,20 +57,6 @@ class DataKeys(Protocol):
         encryption_context: dict[str, str] | None = None,
         key_id: str | None = None,
     ) -> DecryptResponse: ...
-
-
-@dataclass(frozen=True, slots=True)
-class EnvelopeResult:
-    """Describes a message that has been completely encrypted, or decrypted and verified."""
-
-    key_id: str
-    """The ARN of the KMS key that wraps the message's data key, in the region that encrypted or decrypted it.
-    With `failover_regions`, decryption always reports the related key in the client's own region."""
-    encryption_context: Mapping[str, str]
-    """The caller's pairs, without the public key that the format adds."""
-    suite: Suite
-    plaintext_bytes: int
-    message_bytes: int
 
 
 async def encrypt_stream(

@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+import keycluster.client.iam  # noqa: F401  # Not on first use: by then pip may have upgraded the files.
 from keycluster.client import errors, system
 from keycluster.client.endpoints import Credentials, Endpoints
 from keycluster.client.key_client import KeyClient
