@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import trio
+import anyio
 
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed
@@ -88,7 +88,7 @@ async def _all_pages(client: "KeyClient", month: str | None) -> tuple[GetUsageRe
     with file_progress("counting", None, prints=False) as show:
         while report.status.is_running or report.status.computed_at is None:
             show(report.status.files_read)
-            await trio.sleep(POLL_S)
+            await anyio.sleep(POLL_S)
             report = await node.get_usage(month=month, limit=KEYS_PER_CALL)
     keys = list(report.keys)
     if report.next_marker is not None:

@@ -244,7 +244,7 @@ def _ask(count: int, *, will_confirm: bool) -> None:
 
 def _send(options: argparse.Namespace, tasks: "Sequence[Task]", *, dry_run: bool) -> None:
     """Sends each planned revocation to the region, and updates its task's status."""
-    import trio
+    import anyio
 
     from keycluster import errors
 
@@ -258,11 +258,11 @@ def _send(options: argparse.Namespace, tasks: "Sequence[Task]", *, dry_run: bool
                     await _send_one(client, task, dry_run=dry_run, seconds_max=options.timeout)
             except (errors.KmsError, errors.KeyClientError, OSError) as failure:  # Raised below, without a group.
                 failures.append(failure)
-                nursery.cancel_scope.cancel()
+                group.cancel_scope.cancel()
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as group:
             for _ in range(CALLS_IN_FLIGHT):
-                nursery.start_soon(work)
+                group.start_soon(work)
         if failures:
             raise failures[0]
 

@@ -2,12 +2,15 @@
 
 import argparse
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import keycluster
 from keycluster.cli.common.arguments import real_number
+from keycluster.cli.common.collector import collector_paused
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.client.default_messages import default_message
 
@@ -163,6 +166,7 @@ def client_for(
     Node discovery is off by default: most commands are short-lived, and only the requested calls should appear in the
     audit trail.
     """
+    _import_client()
     import ssl
 
     for other in (*fallback_regions, *failover_regions):
@@ -187,6 +191,12 @@ def client_for(
         raise CommandFailed(f"{endpoints.ca_file}: {why}") from None
 
 
+@cache
+def _import_client() -> None:
+    with collector_paused():
+        import keycluster.client.key_client  # noqa: F401
+
+
 def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitable[T]]") -> T:
     """Runs `act` with a connected client. Raises CommandFailed for all expected errors."""
     own = read_region(endpoints_file(options), options.region)
@@ -208,11 +218,19 @@ def _fallback_regions(options: argparse.Namespace, own: str) -> "list[Endpoints]
 
 
 def run_calls(run: "Callable[[], Awaitable[T]]") -> T:
-    """Runs an async function that calls a region. Raises CommandFailed for all expected errors."""
-    import trio
+    """Runs an async function that calls a region, on asyncio. Raises CommandFailed for all expected errors."""
+    _import_client()
+    from keycluster.cli.common.event_loop import run_on_asyncio
 
+    with reporting_call_errors():
+        return run_on_asyncio(run)
+
+
+@contextmanager
+def reporting_call_errors() -> Iterator[None]:
+    """Converts the expected errors of calls to CommandFailed."""
     try:
-        return trio.run(run)
+        yield
     except keycluster.errors.KmsError as refusal:
         raise refused(refusal) from None
     except BrokenPipeError:  # The reader of our output has exited.

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-import trio
+import anyio
 
 from keycluster.cli.access.iam_holders import holder_of, with_policy
 from keycluster.cli.access.iam_identities import trust_policy_of
@@ -37,7 +37,7 @@ def impact_of(name: str, options: _Options, seconds_max: float | None) -> Impact
     """Raises CommandFailed, also after `seconds_max`."""
 
     async def look_up(client: KeyClient) -> Impact:
-        with trio.move_on_after(seconds_max or math.inf):
+        with anyio.move_on_after(seconds_max or math.inf):
             return await LOOKUPS[name](client, options)
         raise CommandFailed("the lookups took too long")
 

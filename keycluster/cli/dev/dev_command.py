@@ -1,9 +1,9 @@
 """The arguments of `keycluster dev`."""
 
 import argparse
-import gc
 from pathlib import Path
 
+from keycluster.cli.common.collector import collector_paused
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
@@ -88,12 +88,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _dev(options: argparse.Namespace, output: Output) -> None:
     hardening = hardened()
-    gc.disable()  # Imports create many objects and almost no garbage. Scanning them would take a sixth of the start.
-    from keycluster.cli.dev.runner import run_dev
-    from keycluster.node.system.hardening import die_with_parent
+    with collector_paused():
+        from keycluster.cli.dev.runner import run_dev
+        from keycluster.node.system.hardening import die_with_parent
 
-    gc.freeze()
-    gc.enable()
     if options.parent is not None:
         die_with_parent(options.parent)
     run_dev(options, output, hardening)

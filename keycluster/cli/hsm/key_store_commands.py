@@ -110,7 +110,7 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
 
 
 def _connect(options: argparse.Namespace, output: Output) -> None:
-    import trio
+    import anyio
 
     async def act(client: "KeyClient") -> "CustomKeyStoresListEntry":
         store = await find_store(client, options.store)
@@ -118,9 +118,9 @@ def _connect(options: argparse.Namespace, output: Output) -> None:
         if store.connection_state == "FAILED":  # AWS's API wants a disconnect before the next attempt.
             await client.disconnect_custom_key_store(custom_key_store_id=store_id)
         await client.connect_custom_key_store(custom_key_store_id=store_id)
-        with trio.move_on_after(options.timeout):
+        with anyio.move_on_after(options.timeout):
             while (store := await find_store(client, store_id)).connection_state == "CONNECTING":
-                await trio.sleep(POLL_SECONDS)
+                await anyio.sleep(POLL_SECONDS)
             return store
         raise CommandFailed(f"{options.store} is still connecting", hint="`keycluster key-store list` shows the result")
 

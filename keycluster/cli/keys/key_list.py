@@ -181,7 +181,7 @@ async def _aliases_by_key(client: "KeyClient") -> dict[str, list[str]] | None:
 
 async def _described(client: "KeyClient", key_ids: list[str]) -> "dict[str, KeyMetadata | str]":
     """Describes the keys concurrently. A key that is denied or was deleted meanwhile maps to the error code."""
-    import trio
+    import anyio
 
     found: dict[str, KeyMetadata | str] = {}
     failures: list[Exception] = []
@@ -192,15 +192,15 @@ async def _described(client: "KeyClient", key_ids: list[str]) -> "dict[str, KeyM
                 found[key_id] = (await client.describe_key(key_id=key_id)).key_metadata
             except (keycluster.errors.AccessDeniedException, keycluster.errors.NotFoundException) as refusal:
                 found[key_id] = refusal.code
-            except keycluster.errors.KeyclusterError as error:  # Raised below: the nursery would wrap it into a group.
+            except keycluster.errors.KeyclusterError as error:  # Raised below, without an exception group.
                 failures.append(error)
-                nursery.cancel_scope.cancel()
+                group.cancel_scope.cancel()
                 return
 
     shared = iter(key_ids)
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as group:
         for _ in range(DESCRIBED_AT_ONCE):
-            nursery.start_soon(describe, shared)
+            group.start_soon(describe, shared)
     if failures:
         raise failures[0]
     return found

@@ -272,7 +272,7 @@ def _change_keys(
 
 async def _for_each(key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -> _Results:
     """Calls `call` for each key. One failure doesn't stop the others."""
-    import trio
+    import anyio
 
     responses: dict[str, Any] = {}
     failures: dict[str, str] = {}
@@ -285,7 +285,7 @@ async def _for_each(key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -
             except keycluster.errors.KeyclusterError as error:
                 failures[key_id] = str(error)
 
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as group:
         for _ in range(CONCURRENT_CALLS):
-            nursery.start_soon(work)
+            group.start_soon(work)
     return [responses[key_id] for key_id in sorted(responses)], failures

@@ -111,16 +111,16 @@ def _token(options: argparse.Namespace, output: Output) -> None:
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
     """Removes a node, and waits until it has left the Raft membership, because until then it may still serve."""
-    import trio
+    import anyio
 
     async def act(client: "KeyClient") -> bool | None:
         await client.remove_node(node_id=options.node, stolen=options.stolen or None, timeout=options.timeout)
-        with trio.move_on_after(options.timeout + DRAIN_S):
+        with anyio.move_on_after(options.timeout + DRAIN_S):
             while True:
                 status = await client.node_status()
                 if all(member.node_id != options.node for member in status.members):
                     return is_drained(status, options.node)
-                await trio.sleep(0.1)
+                await anyio.sleep(0.1)
         raise CommandFailed(f"{options.node} is not removed yet; the removal continues in the background")
 
     check_records(options, output)
@@ -149,16 +149,16 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
 
 
 def _transfer(options: argparse.Namespace, output: Output) -> None:
-    import trio
+    import anyio
 
     async def act(client: "KeyClient") -> str | None:
         leader = (await client.node_status(timeout=options.timeout)).leader
         if leader is None:
             raise CommandFailed("the region has no leader at the moment")
         await client.at(leader).transfer_leadership(node_id=options.node, timeout=options.timeout)
-        with trio.move_on_after(options.timeout):
+        with anyio.move_on_after(options.timeout):
             while (now := (await client.node_status()).leader) in (leader, None):
-                await trio.sleep(0.05)
+                await anyio.sleep(0.05)
             return now
         raise CommandFailed(f"{leader} is still the leader")
 

@@ -200,7 +200,7 @@ async def _ask_nodes(
     """Returns the nodes, the settings of those that report them, and the reason for each other."""
     from dataclasses import replace
 
-    import trio
+    import anyio
 
     from keycluster.client.endpoints import NodeAddress, split_address
     from keycluster.client.errors import KeyClientError, KmsError
@@ -226,9 +226,9 @@ async def _ask_nodes(
     for address in (each for node in listed.nodes for each in (node.native_address, node.aws_address)):
         if not _ADDRESS.fullmatch(address):
             raise CommandFailed(f"a node advertises the malformed address {address!r}")
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as group:
         for node in listed.nodes:
-            nursery.start_soon(ask, node)
+            group.start_soon(ask, node)
     return listed, reported, dict(sorted(reasons.items()))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-import trio
+import anyio
 
 from keycluster import Endpoints, NodeAddress, errors
 from keycluster.cli.common.connection import client_for, refused
@@ -73,10 +73,10 @@ class RegionReports:
 
     async def self_test(self, seconds_max: float) -> None:
         """Has the nodes that responded test themselves, and waits up to `seconds_max` for their results."""
-        deadline, pause_s = trio.current_time() + seconds_max, POLL_S
+        deadline, pause_s = anyio.current_time() + seconds_max, POLL_S
         await self._ask(self._addresses(only_testing=False), min(seconds_max, STATUS_S_MAX), self_test=True)
-        while (testing := self._addresses(only_testing=True)) and trio.current_time() + pause_s < deadline:
-            await trio.sleep(pause_s)
+        while (testing := self._addresses(only_testing=True)) and anyio.current_time() + pause_s < deadline:
+            await anyio.sleep(pause_s)
             await self._ask(testing, STATUS_S_MAX)
             pause_s = min(2 * pause_s, POLL_S_MAX)
         # Statuses from different moments would show a lag, or two leaders.
@@ -107,9 +107,9 @@ class RegionReports:
                 answer = NodeReport(None, str(error))
             self.answers[address.node] = answer
 
-        async with trio.open_nursery() as nursery:
+        async with anyio.create_task_group() as group:
             for address in addresses:
-                nursery.start_soon(ask, address)
+                group.start_soon(ask, address)
 
 
 def _address_of(member: MemberStatus) -> NodeAddress:

@@ -23,7 +23,7 @@ async def until_rotated(client: "KeyClient", options: argparse.Namespace, output
 
 
 async def _follow(client: "KeyClient", patience_s: float, show: Callable[[int], None]) -> "Rotation":
-    import trio
+    import anyio
 
     before, deadline = None, 0.0
     while True:
@@ -32,13 +32,13 @@ async def _follow(client: "KeyClient", patience_s: float, show: Callable[[int], 
             return rotation
         show(0 if rotation.domain_key_due else rotation.resealed_percent)
         if rotation != before:
-            before, deadline = rotation, trio.current_time() + patience_s
-        elif trio.current_time() > deadline:
+            before, deadline = rotation, anyio.current_time() + patience_s
+        elif anyio.current_time() > deadline:
             raise CommandFailed(
                 "the rotation isn't finished; it continues in the background",
                 hint="`keycluster status` shows whether it is blocked",
             )
-        await trio.sleep(ASK_AGAIN_S)
+        await anyio.sleep(ASK_AGAIN_S)
 
 
 def rotated_line(rotation: "Rotation") -> str:

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import trio
+import anyio
 
 from keycluster import NodeAddress
 from keycluster.cli.common.backup_status import backup_lines, backup_summary
-from keycluster.cli.common.connection import endpoints_file, read_region, region_names
+from keycluster.cli.common.connection import endpoints_file, read_region, region_names, run_calls
 from keycluster.cli.common.link_status import link_line
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.seal_status import untested_lines
@@ -153,7 +153,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     path = endpoints_file(options)
     names = [options.region] if options.region else region_names(path)
     views = [RegionView(read_region(path, name)) for name in names]
-    trio.run(_ask_all, views, min(options.timeout, STATUS_S_MAX))
+    run_calls(lambda: _ask_all(views, min(options.timeout, STATUS_S_MAX)))
     summary = {view.region.region: view.as_json() for view in views}
     if not output.json:
         for view in views:
@@ -226,6 +226,6 @@ def _minute(moment: float) -> str:
 
 
 async def _ask_all(views: Sequence[RegionView], seconds_max: float) -> None:
-    async with trio.open_nursery() as nursery:
+    async with anyio.create_task_group() as group:
         for view in views:
-            nursery.start_soon(view.collect, seconds_max)
+            group.start_soon(view.collect, seconds_max)

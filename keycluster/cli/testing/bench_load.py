@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cli.common.connection import client_for, endpoints_file, read_region, run_calls
+from keycluster.cli.common.connection import client_for, endpoints_file, read_region, reporting_call_errors
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import written
 from keycluster.cli.common.output import CommandFailed, Output
@@ -73,6 +73,8 @@ def _parse_mix(text: str) -> dict[str, int]:
 
 def load_region(options: argparse.Namespace, output: Output) -> int:
     """Returns exit status 1 if a call of a steady load failed, or if no step of a ramp met its limit."""
+    import trio
+
     from keycluster.simulations.benchmarks.ramp import Ramp
     from keycluster.simulations.benchmarks.report import report_page
     from keycluster.simulations.benchmarks.steady_rate import load_in_steps, load_steadily
@@ -86,10 +88,12 @@ def load_region(options: argparse.Namespace, output: Output) -> int:
     with report as file:
         gc.freeze()  # A full collection would stop the load for tens of milliseconds, and count as the region's pause.
         if ramp is None:
-            steps = [run_calls(lambda: load_steadily(clients, load))]
+            with reporting_call_errors():
+                steps = [trio.run(load_steadily, clients, load)]
             status = _print_steady(steps[0], load, output)
         else:
-            steps = run_calls(lambda: load_in_steps(clients, load, ramp.run))
+            with reporting_call_errors():
+                steps = trio.run(load_in_steps, clients, load, ramp.run)
             status = _print_ramp(steps, load, ramp, output)
         notes = _notes(steps)
         for note in notes:

@@ -1,0 +1,61 @@
+"""Ctrl-C during a command's calls."""
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+
+import anyio
+import pytest
+
+from keycluster.cli.common.event_loop import run_on_asyncio
+
+
+@pytest.fixture(autouse=True)
+def _default_handler() -> Iterator[None]:
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
+
+
+def interrupt() -> None:
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+
+@pytest.mark.timeout(10)
+def test_it_interrupts_a_blocking_read() -> None:
+    """A command may read a policy from standard input between two calls."""
+    reader, writer = os.pipe()
+
+    async def read() -> None:
+        threading.Timer(0.05, interrupt).start()
+        os.read(reader, 1)
+
+    with pytest.raises(KeyboardInterrupt):
+        run_on_asyncio(read)
+    os.close(reader)
+    os.close(writer)
+
+
+@pytest.mark.timeout(10)
+def test_it_waits_for_a_worker_thread() -> None:
+    """Otherwise the command would close a file that the thread still uses."""
+    steps = []
+
+    def work() -> None:
+        time.sleep(0.05)
+        interrupt()
+        time.sleep(0.1)
+        steps.append("worked")
+
+    async def run() -> None:
+        try:
+            await anyio.to_thread.run_sync(work)
+            await anyio.sleep_forever()
+        finally:
+            steps.append("closed")
+
+    with pytest.raises(KeyboardInterrupt):
+        run_on_asyncio(run)
+    assert steps == ["worked", "closed"]
