@@ -7,8 +7,9 @@ searches of the audit trail aren't in the mix.
 
 The first quarter of the run is a warm-up: caches fill, and sessions and the remembered outcomes of writes start to
 expire. The growth over the other three quarters must be within `GROWTH_MAX`, for each process and each spool. The
-limits are meant for an hour, so a run of a few minutes may miss them. Calls that fail after their retries, as they may
-on a busy machine, are counted by error code.
+limits are meant for an hour, so a run of a few minutes may miss them. The caches of principals take far longer to
+fill; `test_memory_plateau.py` shows their bound. Calls that fail after their retries, as they may on a busy
+machine, are counted by error code.
 """
 
 import os
