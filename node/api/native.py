@@ -62,6 +62,7 @@ from keycluster.node.api.limits import (
     ServerLimits,
 )
 from keycluster.node.api.login import LoginHandshake
+from keycluster.node.api.overload import Overloads
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
@@ -80,6 +81,8 @@ from keycluster.node.system.suspension import WatchedClock
 
 CONNECTION = 0
 """The request number in a reply that concerns the connection rather than one request."""
+
+OVERLOADED_TEXT = "The node is overloaded."
 
 SENT_AT_ONCE = 16
 """Maximum number of outbox items that are encoded and sent together. An item is all immediate responses to one socket
@@ -126,6 +129,7 @@ class NativeServer:
         self.connections = Connections(limits, tally.of("connections"))
         self.counts = ResponseCounts()
         self.in_flight = AccountQuota(limits.requests_in_flight_max, tally.of("requests"))
+        self.overloads = Overloads()
         self.joins = InFlightCounter(limits.joins_max)
         self.buffer_budget = BufferBudget(limits, tally.of("buffers"))
 
@@ -344,7 +348,22 @@ class _Connection(ConnectionHandler):
         except FrameMalformed as reason:
             self._break_off(reason)
             return
-        self._answer_from(0, requests, asked, came)
+        if self._is_overloaded(len(requests), came):
+            self._shed(requests, came)
+        else:
+            self._answer_from(0, requests, asked, came)
+
+    def _is_overloaded(self, requests: int, came: float) -> bool:
+        is_refused = self._server.overloads.refuses(self._line, requests, came=came, now=trio.current_time())
+        return is_refused and not self._scheduler.is_delayed(self._line)  # That rate limit makes requests wait.
+
+    def _shed(self, requests: list[Request[Raw]], came: float) -> None:
+        """Refuses the requests without executing any, so that their retries are safe."""
+        refusal = ThrottlingException(OVERLOADED_TEXT)
+        self._after_sending = self._free
+        self._send(
+            [CallResult(request.id, request.operation, self._caller, None, refusal) for request in requests], came
+        )
 
     def _answer_from(self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float) -> None:
         answers, done = self._carry_out(first, requests, asked, came)

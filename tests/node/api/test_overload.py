@@ -1,0 +1,62 @@
+"""A node refuses an account's requests once they keep waiting for too long, and goes on serving as many as it can."""
+
+from collections import Counter
+from contextlib import AsyncExitStack
+
+import trio
+
+from keycluster.cluster.wire.frames import decode_failure, encode_requests
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, Overloads
+from tests.support.node.api.region import Region
+
+
+def refusals(overloads, times, *, waited=0.2, requests=BATCH_REQUESTS_MIN, account="a"):
+    return [overloads.refuses(account, requests, came=now - waited, now=now) for now in times]
+
+
+def tenths(start, end):
+    return [number / 10 for number in range(start, end)]
+
+
+def test_a_burst_or_a_pause_refuses_nothing():
+    assert not any(refusals(Overloads(), tenths(0, 10) + tenths(16, 25)))
+    assert not any(refusals(Overloads(), 100 * [30.0], waited=30))
+
+
+def test_a_lasting_overload_refuses_most_late_batches_of_its_own_account():
+    overloads = Overloads()
+    refusals(overloads, tenths(0, 10))
+    assert refusals(overloads, tenths(10, 18)) == 2 * [*REFUSALS_IN_A_ROW * [True], False]
+    assert refusals(overloads, [1.8], account="other") == [False]
+    assert refusals(overloads, [1.8], waited=0.05) == [False]
+    assert refusals(overloads, [1.8], requests=BATCH_REQUESTS_MIN - 1) == [False]
+    assert refusals(overloads, [1.8]) == [True]
+    assert refusals(overloads, [2.4]) == [False], "the overload has ended"
+
+
+async def test_refused_requests_are_not_executed_and_their_connections_go_on(mock_clock):
+    region, codes, executed = Region(), Counter(), []
+    route = region.dispatch.native_routes["GenerateRandom"]
+    handler = route.handler
+
+    def slow(*arguments):
+        executed.append(mock_clock.jump(0.0009))
+        return handler(*arguments)
+
+    async def call_without_a_pause(client):
+        for _ in range(12):
+            batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}) for _ in range(BATCH_REQUESTS_MIN)]
+            await client.send(encode_requests(batch))
+            for reply in (await client.replies(len(batch))).values():
+                codes[decode_failure(reply.body).code if reply.failed else "served"] += 1
+
+    route.handler = slow
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(region.connect(region.native_server)) for _ in range(40)]
+        for client in clients:
+            await client.log_in()
+        async with trio.open_nursery() as nursery:
+            for client in clients:
+                nursery.start_soon(call_without_a_pause, client)
+    assert set(codes) == {"served", "ThrottlingException"}
+    assert codes["served"] == len(executed) > codes.total() / 4
