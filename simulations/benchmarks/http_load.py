@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 import httptools
@@ -14,6 +15,8 @@ import httptools
 from keycluster.simulations.benchmarks.light import READ_BYTES
 
 RESPONSE_S_MAX: Final = 30.0
+X25519: Final = "X25519"
+P384: Final = "secp384r1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +31,16 @@ class HttpLoad:
     """Whether each request gets a new connection, with a full TLS handshake."""
 
 
-def client_tls(ca_pem: str) -> ssl.SSLContext:
-    """Returns the load's TLS context. It uses X25519, as most clients do, so that results don't depend on the machine's
-    OpenSSL configuration: with P-384, the load generator's half of a handshake takes longer than a server's."""
-    context = ssl.create_default_context(cadata=ca_pem)
-    with suppress(ValueError, ssl.SSLError):  # Early releases of Python 3.11 can't select it.
-        context.set_ecdh_curve("X25519")
+def client_tls(group: str = X25519) -> ssl.SSLContext:
+    """Returns the TLS context for a load on the benchmark's own servers.
+
+    It offers one key exchange group, so that results don't depend on the machine's OpenSSL configuration. It doesn't
+    verify the certificate, or the load generator would need more CPU time for a handshake than the servers.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with suppress(ValueError, ssl.SSLError):  # Early releases of Python 3.11 can't select X25519.
+        context.set_ecdh_curve(group)
     return context
 
 
@@ -92,16 +99,34 @@ class _Connection:
 
 def call(address: str, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
     """Sends one request and returns the response's body. Raises OSError, or ValueError for an error response."""
-    return _run(HttpLoad(address, lambda: request, tls=tls), 0.0)[1]
+    return _run(HttpLoad(address, lambda: request, tls=tls), lambda: False)[1]
 
 
 def send_for(load: HttpLoad, seconds: float) -> int:
     """Sends requests for `seconds`, waits for the outstanding responses, and returns their total. Raises as `call`."""
-    return _run(load, time.perf_counter() + seconds)[0]
+    end = time.perf_counter() + seconds
+    return _run(load, lambda: time.perf_counter() < end)[0]
 
 
-def _run(load: HttpLoad, end: float) -> tuple[int, bytes]:
-    """Returns the number of responses and the last one's body."""
+def latencies_for(load: HttpLoad, seconds: float, connected: Callable[[], None]) -> list[float]:
+    """Like `send_for` for a load of one connection, but returns the seconds that each request took.
+
+    `connected` is called after a first request, which includes the handshake and isn't measured.
+    """
+    times: list[float] = []
+
+    def responded() -> bool:
+        if not times:
+            connected()
+        times.append(time.perf_counter())
+        return len(times) == 1 or times[-1] < times[0] + seconds
+
+    _run(load, responded)
+    return [end - start for start, end in pairwise(times)]
+
+
+def _run(load: HttpLoad, responded: Callable[[], bool]) -> tuple[int, bytes]:
+    """Returns the number of responses and the last one's body. After each, `responded` says whether to go on."""
     responses, body = 0, b""
     with selectors.DefaultSelector() as selector:
 
@@ -122,7 +147,7 @@ def _run(load: HttpLoad, end: float) -> tuple[int, bytes]:
                     connection.receive()
                     if not connection.is_complete:
                         continue
-                    responses, body, continues = responses + 1, connection.body, time.perf_counter() < end
+                    responses, body, continues = responses + 1, connection.body, responded()
                     if continues and connection.stays_open and not load.reconnects:
                         connection.send(load.next_request())
                         continue

@@ -1,4 +1,4 @@
-"""`keycluster test bench --peers`: compares one Keycluster node with one Vault node under six loads.
+"""`keycluster test bench --peers`: compares one Keycluster node with one Vault node in throughput and in latency.
 
 Both have TLS, authorisation, Raft storage and an audit log. They take turns in each round, so that noise affects both.
 """
@@ -13,6 +13,7 @@ from typing import Final
 
 from keycluster.simulations.benchmarks.http_load import HttpLoad
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
+from keycluster.simulations.benchmarks.reconnection import RECONNECTIONS, Reconnection, clients_process, p99_ms
 from keycluster.simulations.benchmarks.servers import (
     CONNECTIONS,
     KmsServer,
@@ -28,6 +29,7 @@ MESSAGE: Final = PLAINTEXT[:32]
 
 Requests = Callable[[str], Callable[[], bytes]]
 """Takes an operation's name, and returns the function that builds its next request."""
+_Peer = tuple[Server, Requests]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +61,20 @@ class Comparison:
     """Keycluster's rate divided by Vault's in the same round."""
 
 
+@dataclass(frozen=True, slots=True)
+class LatencyComparison:
+    """The p99 of Encrypt on a kept connection beside one load, as medians over all rounds."""
+
+    load: str
+    keycluster_p99_ms: float
+    vault_p99_ms: float
+    ratio: float
+    """Keycluster's p99 divided by Vault's in the same round."""
+
+
 def compare_with_vault(
-    program: str, *, seconds: float, rounds: int, tell: Callable[[str], None], loads: Sequence[PeerLoad] = LOADS
-) -> list[Comparison]:
+    program: str, *, seconds: float, rounds: int, tell: Callable[[str], None]
+) -> tuple[list[Comparison], list[LatencyComparison]]:
     """Runs each load on both servers in turn. Raises `ServerFailed`."""
     with (
         tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder,
@@ -69,16 +82,33 @@ def compare_with_vault(
         vault_node(program, Path(folder, "vault")) as vault,
     ):
         servers = ((ours, _kms_requests(ours)), (vault, _vault_requests(vault)))
-        comparisons = []
-        for load in loads:
+        rates, latencies = [], []
+        for load in LOADS:
             tell(load.name)
-            for server, requests in servers:
-                _measure(server, requests, load, WARM_UP_S)
-            pairs = [[_measure(server, requests, load, seconds) for server, requests in servers] for _ in range(rounds)]
-            medians = (Round.median(taken) for taken in zip(*pairs, strict=True))
-            ratio = statistics.median(first.per_s / second.per_s for first, second in pairs)
-            comparisons.append(Comparison(load.name, next(medians), next(medians), ratio))
-        return comparisons
+            rates.append(_compare_rates(servers, load, seconds, rounds))
+        for reconnection in RECONNECTIONS:
+            tell(f"latency {reconnection.name}")
+            latencies.append(_compare_latencies(servers, reconnection, seconds, rounds))
+        return rates, latencies
+
+
+def _compare_rates(servers: Sequence[_Peer], load: PeerLoad, seconds: float, rounds: int) -> Comparison:
+    for server, requests in servers:
+        _measure(server, requests, load, WARM_UP_S)
+    pairs = [[_measure(server, requests, load, seconds) for server, requests in servers] for _ in range(rounds)]
+    medians = (Round.median(taken) for taken in zip(*pairs, strict=True))
+    ratio = statistics.median(first.per_s / second.per_s for first, second in pairs)
+    return Comparison(load.name, next(medians), next(medians), ratio)
+
+
+def _compare_latencies(servers: Sequence[_Peer], load: Reconnection, seconds: float, rounds: int) -> LatencyComparison:
+    with clients_process() as clients:
+        pairs = [
+            [p99_ms(server, requests("Encrypt")(), load, seconds, clients) for server, requests in servers]
+            for _ in range(rounds)
+        ]
+    ours, vault = map(statistics.median, zip(*pairs, strict=True))
+    return LatencyComparison(load.name, ours, vault, statistics.median(first / second for first, second in pairs))
 
 
 def _measure(server: Server, requests: Requests, load: PeerLoad, seconds: float) -> Round:

@@ -54,13 +54,13 @@ class Server:
 
     def call(self, request: bytes) -> Any:
         """Sends one request and returns the JSON of its response. Raises `ServerFailed`."""
-        with self._named_in_errors():
+        with self.named_in_errors():
             return msgspec.json.decode(call(self.address, request, self.tls) or b"{}")
 
     def measure(self, load: HttpLoad, seconds: float) -> Round:
         """Runs one round of the load. Raises `ServerFailed`."""
         used, own, began = self._processor_seconds(), time.process_time(), time.perf_counter()
-        with self._named_in_errors():
+        with self.named_in_errors():
             responses = send_for(load, seconds)
         return Round(
             responses / (time.perf_counter() - began),
@@ -72,7 +72,8 @@ class Server:
         return sum(map(processor_seconds, self.pids))
 
     @contextmanager
-    def _named_in_errors(self) -> Iterator[None]:
+    def named_in_errors(self) -> Iterator[None]:
+        """Turns the failure of a request in the block into `ServerFailed`."""
         try:
             yield
         except (OSError, ValueError) as error:
@@ -107,7 +108,7 @@ def keycluster_node(name: str, folder: Path, *, processes: int, tls: bool = Fals
             name,
             ours.server_pids(),
             ours.first_node()["aws"].partition("://")[2],
-            client_tls((folder / "ca.pem").read_text()) if tls else None,
+            client_tls() if tls else None,
             Credentials(endpoints["access_key_id"], endpoints["secret_access_key"]),
         )
 

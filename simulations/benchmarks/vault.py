@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import ssl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -44,26 +43,26 @@ def find_vault() -> str | None:
 def vault_node(program: str, folder: Path) -> Iterator[Vault]:
     """Runs one unsealed node with the transit engine. Raises `ServerFailed`."""
     folder.mkdir()
-    address, tls = f"{HOST}:{free_port()}", _write_certificate(folder)
+    address = f"{HOST}:{free_port()}"
+    _write_certificate(folder)
     config = folder / "vault.json"
     config.write_text(json.dumps(_settings(folder, address)))
     # An empty environment: the user's VAULT_ variables would override the configuration.
     with listening(NAME, [program, "server", f"-config={config}"], {"HOME": str(folder)}, address) as pid:
-        root = _unsealed(Vault(NAME, [pid], address, tls))
+        root = _unsealed(Vault(NAME, [pid], address, client_tls()))
         root.post("sys/audit/file", type="file", options={"file_path": str(folder / "audit.log")})
         root.post("sys/policies/acl/bench", policy=POLICY)
         yield replace(root, token=root.post("auth/token/create", policies=["bench"])["auth"]["client_token"])
 
 
-def _write_certificate(folder: Path) -> ssl.SSLContext:
-    """Gives Vault the same kind of certificate as a Keycluster node has, and returns a client's TLS context."""
-    identity, authority = new_tls_identity()
+def _write_certificate(folder: Path) -> None:
+    """Gives Vault the same kind of certificate as a Keycluster node has."""
+    identity, _ = new_tls_identity()
     key = serialization.load_der_private_key(identity.private_key, None)
     (folder / "tls.crt").write_text(to_pem(identity.certificate))
     (folder / "tls.key").write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
-    return client_tls(to_pem(authority))
 
 
 def _settings(folder: Path, address: str) -> dict[str, Any]:

@@ -40,7 +40,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser.add_argument(
         "--peers",
         action="store_true",
-        help="instead compare with Vault's transit engine under six loads, and with the emulators, if installed",
+        help="instead compare rates and latency with Vault's transit engine, and with the emulators, if installed",
     )
     add_load_options(parser)
     add_connection_options(parser)
@@ -74,7 +74,7 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
     if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
         raise CommandFailed(f"--rounds must be at least 1, and --seconds at most {ROUND_SECONDS_MAX:.0f}", status=2)
     try:
-        result = {"vault": _compare_with_vault(seconds, options.rounds, output)} if options.peers else {}
+        result = _compare_with_vault(seconds, options.rounds, output) if options.peers else {}
         rows = measure_emulators(seconds=seconds, rounds=options.rounds, tell=_tell)
     except ServerFailed as failure:
         raise CommandFailed(str(failure)) from None
@@ -88,16 +88,16 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
     )
 
 
-def _compare_with_vault(seconds: float, rounds: int, output: Output) -> list[dict[str, Any]]:
-    """Prints the table unless the output is JSON, and returns its rows. There are none if Vault isn't installed."""
+def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
+    """Prints two tables unless the output is JSON, and returns their rows. There are none if Vault isn't installed."""
     from keycluster.simulations.benchmarks import vault
     from keycluster.simulations.benchmarks.peers import compare_with_vault
 
     program = vault.find_vault()
     if program is None:
         _tell(f"{vault.NAME} isn't installed: {vault.INSTALL}")
-        return []
-    rows = compare_with_vault(program, seconds=seconds, rounds=rounds, tell=_tell)
+        return {"vault": [], "vault_latency": []}
+    rows, latencies = compare_with_vault(program, seconds=seconds, rounds=rounds, tell=_tell)
     if not output.json:
         cells = [
             [
@@ -111,7 +111,13 @@ def _compare_with_vault(seconds: float, rounds: int, output: Output) -> list[dic
         ]
         output.table(["LOAD", "KEYCLUSTER/S", "VAULT/S", "RATIO", "PROCESSOR, µs"], cells, value=None)
         print()
-    return [asdict(row) for row in rows]
+        cells = [
+            [row.load, f"{row.keycluster_p99_ms:,.1f}", f"{row.vault_p99_ms:,.1f}", f"{row.ratio:.2f}"]
+            for row in latencies
+        ]
+        output.table(["ENCRYPT ON A KEPT CONNECTION", "KEYCLUSTER, P99 ms", "VAULT", "RATIO"], cells, value=None)
+        print()
+    return {"vault": list(map(asdict, rows)), "vault_latency": list(map(asdict, latencies))}
 
 
 def _measure(options: argparse.Namespace, output: Output) -> None:
