@@ -18,8 +18,8 @@ import psutil
 from tests.support.paths import TESTS
 from tests.support.programs import program
 
-BUILD_IMAGE = "docker.io/library/python:3.11-bookworm"
-BASE_IMAGE = "docker.io/library/python:3.11-slim-bookworm"
+BUILD_IMAGE = "docker.io/library/python:3.13-trixie"
+BASE_IMAGE = "docker.io/library/python:3.13-slim-trixie"
 IMAGE = "localhost/keycluster"
 STEP_S_MAX = 2_400
 STOP_S_MAX = 60
@@ -58,7 +58,7 @@ class ImageStore:
         root = self._directory / "debian"
         mirror = os.environ.get("DEBIAN_MIRROR", "").split()
         packages = "--include=python3,python3-venv,python-is-python3,ca-certificates"
-        _run(_isolated(program("debootstrap"), "--variant=minbase", packages, "bookworm", root, *mirror))
+        _run(_isolated(program("debootstrap"), "--variant=minbase", packages, "trixie", root, *mirror))
         self._commit(root, BASE_IMAGE, {})
         install = "apt-get update && apt-get install --yes --no-install-recommends make gcc libc6-dev python3-dev"
         _run(_isolated(program("chroot"), root, "sh", "-c", install))
