@@ -308,7 +308,7 @@ class ServeLimits:
     """A port's limits on connections. They apply before a client is authenticated."""
 
     half_open_max: int = 64
-    """The limit on concurrent TLS handshakes. A new one evicts the oldest, so fast clients get through a flood."""
+    """The limit on concurrent TLS handshakes. A new one evicts the oldest of the source that has the most."""
     connections_max: int = 4096
     """The limit on open connections, including those in a handshake. Further ones are closed on accept."""
     handshake_seconds: float = 5.0

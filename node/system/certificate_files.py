@@ -24,7 +24,7 @@ from keycluster.cluster.environment import Clock, TlsIdentity
 from keycluster.cluster.types import SECOND
 from keycluster.node.actors import next_look
 from keycluster.node.config import CertificatePaths
-from keycluster.node.system.network import check_identity
+from keycluster.node.system.tls_contexts import check_identity
 
 POLL_S: Final = 2.0
 """Polling also notices swapped symbolic links, which certbot and Kubernetes use, and works on any file system."""

@@ -30,6 +30,7 @@ from keycluster.node.system.hardening import child_environment, die_with_parent
 from keycluster.node.system.known_addresses import load_addresses
 from keycluster.node.system.network import RealNetwork
 from keycluster.node.system.process_usage import SHARED_BYTES, SharedUsage, exited_children_usage, total
+from keycluster.node.system.ready_sockets import TRAFFIC_BYTES
 from keycluster.node.system.streams import PlainStream
 
 LOCK_NAME: Final = "servers.lock"
@@ -97,8 +98,8 @@ class RealChildren:
         flock(self._lock, LOCK_EX | LOCK_NB)
         self._memory = open_memory_file("keycluster-board")
         self._opened.callback(os.close, self._memory)
-        os.ftruncate(self._memory, size)
-        return memoryview(mmap.mmap(self._memory, size))
+        os.ftruncate(self._memory, TRAFFIC_BYTES + size)
+        return _map_memory(self._memory, self._network)
 
     def start(self, *, addresses: Sequence[str], takes: Callable[[], bool]) -> RealChild:
         with ExitStack() as opened:
@@ -151,8 +152,15 @@ def inherit(word: str) -> tuple[Parent, RealNetwork]:
     given = msgspec.json.decode(word, type=_Inheritance)
     die_with_parent(given.parent, signal_number=signal.SIGKILL)
     load_addresses(Path(os.fsdecode(given.data)))
-    parent = Parent(PlainStream(socket.socket(fileno=given.stream)), memoryview(mmap.mmap(given.memory, 0)))
-    return parent, RealNetwork({address: Inlet(descriptors) for address, descriptors in given.inlets.items()})
+    network = RealNetwork({address: Inlet(descriptors) for address, descriptors in given.inlets.items()})
+    return Parent(PlainStream(socket.socket(fileno=given.stream)), _map_memory(given.memory, network)), network
+
+
+def _map_memory(descriptor: int, network: RealNetwork) -> memoryview:
+    """Maps the node's shared memory, gives the network its part, and returns the rest."""
+    memory = memoryview(mmap.mmap(descriptor, 0))
+    network.traffic.share(memory[:TRAFFIC_BYTES])
+    return memory[TRAFFIC_BYTES:]
 
 
 def inherited_usage(word: str) -> SharedUsage:

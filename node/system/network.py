@@ -1,11 +1,5 @@
 """The production implementation of `Network` (cluster/environment.py): TCP, TLS, and per-port connection limits.
 
-TLS follows security.md, 8 and 9:
-
-- The version is always 1.3, except for the AWS API, KMIP and OIDC issuers, whose other ends may support only 1.2.
-- There are no session tickets, because a resumed session would accept a certificate that has expired since.
-- The peer port requires a client certificate from the peer CA. No other CA is ever loaded.
-
 Closing a connection sends a TLS close_notify if that doesn't block, and expects none in return. No protocol here needs
 it: each delimits its own messages, so a truncated connection can't make a partial message look complete.
 """
@@ -18,17 +12,10 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from itertools import count
 from math import inf
 
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import (
-    BestAvailableEncryption,
-    Encoding,
-    PrivateFormat,
-    load_der_private_key,
-)
 
 from keycluster.cluster.dialling.proxy import Proxy, configured_proxy
 from keycluster.cluster.dialling.resolver import RESOLVER, excluding_lookups
@@ -44,16 +31,15 @@ from keycluster.cluster.environment import (
     StreamHandler,
     TlsIdentity,
     Trusted,
-    each_of,
-    present,
 )
 from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
-from keycluster.node.system.descriptors import open_memory_file
 from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
+from keycluster.node.system.handshakes import HalfOpenConnections, HandshakeScheduler, Step, source_of
 from keycluster.node.system.proxy_protocol import ProxyHeaders, skip_header
-from keycluster.node.system.ready_sockets import ReadySockets
-from keycluster.node.system.streams import PlainStream, TlsStream
+from keycluster.node.system.ready_sockets import ReadySockets, Traffic
+from keycluster.node.system.streams import SOCKET_READ_BYTES, PlainStream, TlsStream
+from keycluster.node.system.tls_contexts import ServerContexts, client_context, https_context, load_identity
 from keycluster.node.system.tunnel import open_tunnel
 
 DIAL_SECONDS_MAX = 5.0
@@ -64,8 +50,6 @@ PEER_UNANSWERED_SECONDS = 2
 
 LISTEN_BACKLOG = 1024
 
-HANDSHAKE_STEPS_PER_TURN = 8
-"""Handshake steps that a port runs in one event loop turn. A step can take 2 ms, and heartbeats share the loop."""
 HALF_OPEN_WHEN_FULL = 64
 """The limit on half-open connections while a port has fewer than this many free slots."""
 
@@ -90,7 +74,8 @@ class PortStatistics:
     """Failed TLS handshakes, including timeouts and evictions."""
 
 
-Shake = Callable[[PlainStream], Awaitable[PlainStream | TlsStream]]
+_Prepare = Callable[[PlainStream], Awaitable[None]]
+"""Runs on a new connection before its TLS handshake, for example to read a PROXY header."""
 
 
 class RealNetwork:
@@ -100,6 +85,7 @@ class RealNetwork:
         """`inlets` maps each address at which another process listens on this one's behalf to its `Inlet`."""
         self._ports: dict[str, PortStatistics] = {}
         self._inlets = inlets or {}
+        self.traffic = Traffic()
         self.outlets: dict[str, list[Outlet]] = {}
         """The other processes that get a share of each address's connections. The lists may change at any time."""
 
@@ -110,13 +96,13 @@ class RealNetwork:
     async def dial_peer(
         self, address: str, *, identity: TlsIdentity, peer_ca: Trusted, expected_public_key: bytes
     ) -> ByteStream:
-        context = _client_context(peer_ca)
+        context = client_context(peer_ca)
         context.check_hostname = False  # The pinned key proves more than a name, and survives a change of address.
         try:
-            _load_identity(context, identity)
+            load_identity(context, identity)
         except OSError as error:  # Out of file descriptors.
             raise DialError(f"{address} can't be dialled: {error}") from error
-        stream = await _dial(address, context, server_hostname=None, shake=_peer_shake)
+        stream = await _dial(address, context, server_hostname=None, prepare=_prepare_peer)
         if stream.peer_public_key != expected_public_key:
             await stream.aclose()
             raise DialError(f"{address} shows another public key than the one pinned for that node")
@@ -124,7 +110,7 @@ class RealNetwork:
 
     async def dial_native(self, address: str, *, client_ca: bytes | None) -> ByteStream:
         host, _ = split_address(address)
-        return await _dial(address, _client_context(client_ca), server_hostname=host if client_ca else None)
+        return await _dial(address, client_context(client_ca), server_hostname=host if client_ca else None)
 
     async def serve_peers(
         self,
@@ -136,8 +122,8 @@ class RealNetwork:
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        tls = _ServerTls(identity, peer_ca)
-        await self._serve(address, _Port(handler, limits, lambda plain: _peer_shake(tls.context(), plain)), task_status)
+        port = _Port(handler, limits, ServerContexts(identity, peer_ca), prepare=_prepare_peer)
+        await self._serve(address, port, task_status)
 
     async def serve_native(
         self,
@@ -148,16 +134,9 @@ class RealNetwork:
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        tls = _ServerTls(identity)
-
-        async def shake(plain: PlainStream) -> TlsStream:
-            shown = present(identity)
-            stream = await tls.shake(plain)
-            if present(identity).certificate != shown.certificate:
-                raise trio.BrokenResourceError("the certificate was renewed during the handshake")
-            return stream
-
-        await self._serve(address, _Port(handler, limits, shake), task_status)
+        # A login is bound to the certificate, and the handler knows only the current one.
+        port = _Port(handler, limits, ServerContexts(identity), needs_current_certificate=True)
+        await self._serve(address, port, task_status)
 
     async def serve_plain(
         self,
@@ -173,23 +152,20 @@ class RealNetwork:
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        shake: Shake = _no_shake
-        if identity is not None:
-            shake = _ServerTls(identity, client_ca, oldest=ssl.TLSVersion.TLSv1_2).shake
+        tls = None if identity is None else ServerContexts(identity, client_ca, oldest=ssl.TLSVersion.TLSv1_2)
+        prepare: _Prepare | None = skip_header if skips_proxy_header else None
         # Without proxies this only explains a stray header, which the HTTP parser of a plain port does well enough.
         if proxies is not None and (proxies or identity is not None):
-            shake = partial(_shake_behind_proxy, ProxyHeaders(proxies).receive, shake)
-        elif skips_proxy_header:
-            shake = partial(_shake_behind_proxy, skip_header, shake)
-        loopback_only = identity is None and not for_tests
-        await self._serve(address, _Port(handler, limits, shake, until), task_status, loopback_only=loopback_only)
+            prepare = ProxyHeaders(proxies).receive
+        port = _Port(handler, limits, tls, prepare=prepare, until=until)
+        await self._serve(address, port, task_status, loopback_only=identity is None and not for_tests)
 
     async def _serve(
         self, address: str, port: "_Port", task_status: AddressReport, *, loopback_only: bool = False
     ) -> None:
         if address in self._inlets:
             port.ended = self._inlets[address].ended
-            await port.run([self._inlets[address]], lambda: task_status.started(address))
+            await port.run([self._inlets[address]], self.traffic, lambda: task_status.started(address))
             return
         port.outlets = self.outlets.setdefault(address, [])
         listeners = await _listen(address)
@@ -199,7 +175,7 @@ class RealNetwork:
             host, _ = split_address(address)
             bound = join_address(host, listeners[0].getsockname()[1])
             self._ports[bound] = port.statistics
-            await port.run(listeners, lambda: task_status.started(bound))
+            await port.run(listeners, self.traffic, lambda: task_status.started(bound))
         finally:
             for listener in listeners:
                 _close_listener(listener)
@@ -208,7 +184,7 @@ class RealNetwork:
 async def dial_https(address: str, ca_certificates: tuple[bytes, ...]) -> ByteStream:
     """Implements `Environment.dial_https`."""
     try:
-        context = await trio.to_thread.run_sync(_https_context, ca_certificates, abandon_on_cancel=True)
+        context = await trio.to_thread.run_sync(https_context, ca_certificates, abandon_on_cancel=True)
     except OSError as error:
         raise DialError(f"the CA certificates for {address} can't be loaded: {error}") from error
     try:
@@ -220,70 +196,6 @@ async def dial_https(address: str, ca_certificates: tuple[bytes, ...]) -> ByteSt
     )
 
 
-@lru_cache(maxsize=64)
-def _https_context(ca_certificates: tuple[bytes, ...]) -> ssl.SSLContext:
-    """Builds a client's TLS context for other people's servers. Loading the operating system's CAs is slow."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An operator may trust just an intermediate CA.
-    if ca_certificates:
-        context.load_verify_locations(cadata=b"".join(ca_certificates))
-    else:
-        context.load_default_certs()
-    return context
-
-
-class _ServerTls:
-    """One port's TLS handshakes. Their context is rebuilt when the port's identity or its clients' CAs change."""
-
-    def __init__(
-        self,
-        identity: Renewable[TlsIdentity],
-        client_ca: Renewable[Trusted] | None = None,
-        *,
-        oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
-    ) -> None:
-        self._identity = identity
-        self._client_ca = client_ca
-        self._oldest = oldest
-        self._made_for = self._wanted()
-        self._context = self._make(*self._made_for)
-        self._in_progress = 0
-        self._steps = trio.Semaphore(HANDSHAKE_STEPS_PER_TURN)
-
-    def context(self) -> ssl.SSLContext:
-        wanted = self._wanted()
-        if wanted != self._made_for:
-            try:
-                self._context, self._made_for = self._make(*wanted), wanted
-            except OSError as error:  # Out of file descriptors. The next connection tries again.
-                raise trio.BrokenResourceError(f"the new certificate can't be loaded: {error}") from error
-        return self._context
-
-    async def shake(self, plain: PlainStream) -> TlsStream:
-        stream = TlsStream(plain, self.context())
-        self._in_progress += 1
-        try:
-            await stream.handshake(self._wait_for_turn)
-        finally:
-            self._in_progress -= 1
-        return stream
-
-    async def _wait_for_turn(self) -> None:
-        if self._in_progress > HANDSHAKE_STEPS_PER_TURN:
-            await self._steps.acquire()  # Returns in a later turn, so each slot admits one step per turn.
-            self._steps.release()
-
-    def _wanted(self) -> tuple[TlsIdentity, Trusted | None]:
-        return present(self._identity), None if self._client_ca is None else each_of(self._client_ca)
-
-    def _make(self, identity: TlsIdentity, client_ca: Trusted | None) -> ssl.SSLContext:
-        context = _server_context(identity, oldest=self._oldest)
-        if client_ca is not None:
-            _require_certificate(context, client_ca)
-        return context
-
-
 class _Port:
     """One listening port: accepts connections, runs handshakes, calls the handler, and keeps statistics."""
 
@@ -291,7 +203,10 @@ class _Port:
         self,
         handler: StreamHandler,
         limits: ServeLimits,
-        shake: Shake,
+        tls: ServerContexts | None,
+        *,
+        prepare: _Prepare | None = None,
+        needs_current_certificate: bool = False,
         until: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.statistics = PortStatistics()
@@ -300,14 +215,21 @@ class _Port:
         """Callback that is called when an accepted connection is closed."""
         self._handler = handler
         self._limits = limits
-        self._shake = shake
+        self._tls = tls
+        self._prepare = prepare
+        self._needs_current_certificate = needs_current_certificate
         self._until = until or trio.sleep_forever
-        self._half_open: dict[PlainStream, trio.CancelScope] = {}  # In order of arrival: the oldest is first.
+        self._half_open = HalfOpenConnections()
+        self._scheduler = HandshakeScheduler()
 
-    async def run(self, listeners: Sequence[socket.socket | Inlet], listening: Callable[[], None]) -> None:
-        with closing(ReadySockets()) as ready:
+    async def run(
+        self, listeners: Sequence[socket.socket | Inlet], traffic: Traffic, listening: Callable[[], None]
+    ) -> None:
+        with closing(ReadySockets(traffic)) as ready:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ready.run)
+                if self._tls is not None:
+                    nursery.start_soon(self._scheduler.run, traffic)
                 for listener in listeners:
                     if isinstance(listener, Inlet):  # The process that listens decides when to stop.
                         nursery.start_soon(self._accept, listener, ready, nursery)
@@ -356,7 +278,7 @@ class _Port:
         plain: PlainStream | None = None
         try:
             plain = PlainStream(accepted, ready)
-            stream = await self._shake_in_time(plain)
+            stream = plain if self._tls is None and self._prepare is None else await self._shake_in_time(plain)
             if stream is not None:
                 try:
                     await self._handler(stream)
@@ -377,43 +299,45 @@ class _Port:
         is_nearly_full = self._limits.connections_max - self.statistics.connections < HALF_OPEN_WHEN_FULL
         if len(self._half_open) >= min(self._limits.half_open_max, HALF_OPEN_WHEN_FULL if is_nearly_full else inf):
             self.statistics.evicted += 1
-            self._half_open.pop(next(iter(self._half_open))).cancel()
+            self._half_open.evict()
         stream: PlainStream | TlsStream | None = None
         with trio.move_on_after(self._limits.handshake_seconds) as scope:
-            self._half_open[plain] = scope
+            self._half_open.add(plain, scope)
             self.statistics.half_open = len(self._half_open)
             try:
-                stream = await self._shake(plain)
+                if self._prepare is not None:
+                    await self._prepare(plain)
+                    self._half_open.add(plain, scope)  # A PROXY header names the real source.
+                stream = plain if self._tls is None else await self._shake(self._tls, plain)
             except (ssl.SSLError, trio.BrokenResourceError, CertificateRefused):
                 pass
             finally:
-                self._half_open.pop(plain, None)
+                self._half_open.discard(plain)
                 self.statistics.half_open = len(self._half_open)
         if stream is None:
             self.statistics.handshakes_failed += 1
         return stream
 
+    async def _shake(self, tls: ServerContexts, plain: PlainStream) -> TlsStream:
+        hello = await plain.receive_some(SOCKET_READ_BYTES)
+        if not hello:
+            raise trio.BrokenResourceError("the other side hung up before the TLS handshake")
+        context, short_steps = tls.for_hello(hello)
+        shown, stream, source = tls.certificate(), TlsStream(plain, context), source_of(plain.peer_address)
+        steps = count(1)
 
-async def _no_shake(plain: PlainStream) -> PlainStream:
-    return plain
+        def run(step: Step) -> Awaitable[bool]:
+            is_short = next(steps) <= short_steps or stream.awaits_only_finished()
+            return (self._scheduler.short if is_short else self._scheduler.long).call(source, step)
+
+        await stream.handshake(hello, run)
+        if self._needs_current_certificate and tls.certificate() != shown:
+            raise trio.BrokenResourceError("the certificate was renewed during the handshake")
+        return stream
 
 
-async def _shake_behind_proxy(
-    receive_header: Callable[[PlainStream], Awaitable[None]], shake: Shake, plain: PlainStream
-) -> PlainStream | TlsStream:
-    await receive_header(plain)
-    return await shake(plain)
-
-
-async def _shake(context: ssl.SSLContext, plain: PlainStream, server_hostname: str | None = None) -> TlsStream:
-    stream = TlsStream(plain, context, server_hostname=server_hostname)
-    await stream.handshake()
-    return stream
-
-
-async def _peer_shake(context: ssl.SSLContext, plain: PlainStream, server_hostname: str | None = None) -> TlsStream:
+async def _prepare_peer(plain: PlainStream) -> None:
     plain.break_when_unanswered(PEER_UNANSWERED_SECONDS)
-    return await _shake(context, plain, server_hostname)
 
 
 async def _dial(
@@ -421,7 +345,7 @@ async def _dial(
     context: ssl.SSLContext,
     *,
     server_hostname: str | None,
-    shake: Callable[[ssl.SSLContext, PlainStream, str | None], Awaitable[TlsStream]] = _shake,
+    prepare: _Prepare | None = None,
     proxy: Proxy | None = None,
 ) -> TlsStream:
     with trio.move_on_after(DIAL_SECONDS_MAX) as timeout, excluding_lookups(timeout):
@@ -429,7 +353,10 @@ async def _dial(
         try:
             if proxy is not None:
                 await open_tunnel(plain, proxy, address)
-            stream = await shake(context, plain, server_hostname)
+            if prepare is not None:
+                await prepare(plain)
+            stream = TlsStream(plain, context, server_hostname=server_hostname)
+            await stream.handshake()
         except ssl.SSLCertVerificationError as error:
             plain.close()
             raise DialError(f"{address} shows a certificate that is not accepted: {error.verify_message}") from error
@@ -494,65 +421,3 @@ def _close_listener(listener: socket.socket) -> None:
 def _is_loopback(listener: socket.socket) -> bool:
     host = str(listener.getsockname()[0])
     return ipaddress.ip_address(host.partition("%")[0]).is_loopback
-
-
-def _client_context(ca: Trusted | None) -> ssl.SSLContext:
-    """Builds a client's TLS context that trusts only `ca` (DER). With None, the server's certificate is unchecked."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    if ca is None:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    else:
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        context.load_verify_locations(cadata=b"".join(each_of(ca)))
-    return context
-
-
-def _server_context(identity: TlsIdentity, *, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = oldest
-    context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")  # Affects only TLS 1.2, not the cipher suites of 1.3.
-    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
-    context.num_tickets = 0
-    _load_identity(context, identity)
-    return context
-
-
-def check_identity(identity: TlsIdentity) -> None:
-    """Runs a TLS handshake in memory. Raises `ssl.SSLError` if a server can't use the identity."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = _server_context(identity).wrap_bio(to_server, to_client, server_side=True)
-    client = _client_context(None).wrap_bio(to_client, to_server)
-    for side in (client, server, client, server):
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    client.do_handshake()
-
-
-def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
-    """Requires clients to present a certificate from `ca` (DER), and from no other CA."""
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.verify_flags |= ssl.VERIFY_X509_STRICT
-    context.load_verify_locations(cadata=b"".join(each_of(ca)))
-
-
-def _load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
-    """Loads certificates and private key into the context.
-
-    Python's `ssl` reads them only from files. So it gets an in-memory file, in which the key is encrypted under a
-    one-time password.
-    """
-    password = os.urandom(32).hex().encode()
-    # Validating a large RSA key would stall the event loop. `check_identity` has tried the operator's keys.
-    private_key = load_der_private_key(identity.private_key, None, unsafe_skip_rsa_key_validation=True)
-    certificates = [x509.load_der_x509_certificate(der) for der in (identity.certificate, *identity.chain)]
-    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
-    pem += private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
-    descriptor = open_memory_file("tls-identity")
-    try:
-        with os.fdopen(descriptor, "wb", closefd=False) as file:
-            file.write(pem)
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=password)
-    finally:
-        os.close(descriptor)

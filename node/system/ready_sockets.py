@@ -17,13 +17,31 @@ import trio
 READY_AT_ONCE: Final = 128
 """The maximum number of sockets read per event loop iteration. The others go first in the next one."""
 
+TRAFFIC_BYTES: Final = 64
+"""One cache line."""
+
 _Step = Callable[[], None]
+
+
+class Traffic:
+    """Counts a node's reads on established connections, to which TLS handshakes give way (`handshakes.py`).
+
+    All of the node's processes write the one counter without a lock. Only the fact that it changes matters.
+    """
+
+    def __init__(self) -> None:
+        self.reads = memoryview(bytearray(TRAFFIC_BYTES)).cast("q")
+
+    def share(self, memory: memoryview) -> None:
+        """Moves the counter to `TRAFFIC_BYTES` of shared memory."""
+        self.reads = memory.cast("q")
 
 
 class ReadySockets:
     """Polls one port's sockets. Call `close` once `run` has returned and no socket is watched any more."""
 
-    def __init__(self) -> None:
+    def __init__(self, traffic: Traffic) -> None:
+        self.traffic = traffic
         self._epoll = select.epoll()
         self._watched: dict[int, tuple[_Step, _Step]] = {}
 

@@ -36,6 +36,10 @@ SOCKET_READ_BYTES = 65_536
 RECORD_BYTES_MAX = 16_384
 """The maximum size of a TLS record. `ssl` reads one record at a time, but allocates the full requested size."""
 
+ONE_REQUEST_READS = 4
+"""A connection counts as established after this many reads. One with a single request needs no more, closing included.
+"""
+
 _Take = Callable[[bytes], bool | None]
 """A callback for received bytes. It returns the result for `receive_each`, or None to keep receiving."""
 
@@ -43,7 +47,7 @@ _Take = Callable[[bytes], bool | None]
 class PlainStream:
     """A stream over a connected socket. It owns the socket: `aclose` or `close` closes it."""
 
-    __slots__ = ("_broken", "_closed", "_peeked", "_port", "_reader", "_sending", "_socket", "peer_address")
+    __slots__ = ("_broken", "_closed", "_peeked", "_port", "_reader", "_reads", "_sending", "_socket", "peer_address")
 
     peer_public_key: bytes | None = None
     peer_certificate: bytes | None = None
@@ -59,6 +63,7 @@ class PlainStream:
         self._port = port
         self._reader: trio.lowlevel.Task | None = None
         """The task that is waiting in `read_each` while the port's task reads on its behalf."""
+        self._reads = 0
         self._sending = False
         self._broken = False
         self._closed = False
@@ -109,6 +114,9 @@ class PlainStream:
 
     def _read(self, receiver: Receiver, take: _Take, count_max: int) -> None:
         """Reads once from the socket, in the port's task, and wakes the waiting task if there is a result."""
+        self._reads += 1
+        if self._reads > ONE_REQUEST_READS and self._port is not None:
+            self._port.traffic.reads[0] += 1
         try:
             result = True if receiver.is_busy else self._read_into(take, count_max)
         except Exception as error:  # noqa: BLE001  # Raised again in the waiting task.
@@ -237,30 +245,42 @@ class TlsStream:
         self.peer_certificate: bytes | None = None
         self.peer_public_key: bytes | None = None
 
-    async def handshake(self, wait_for_turn: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Performs the TLS handshake. `wait_for_turn` is awaited each time before received bytes are processed.
+    async def handshake(
+        self, received: bytes = b"", run: Callable[[Callable[[], bool]], Awaitable[bool]] | None = None
+    ) -> None:
+        """Performs the TLS handshake. A server passes the bytes that it has `received`, and `run` schedules steps.
 
         Raises `ssl.SSLError` (after sending an alert to the other side), `trio.BrokenResourceError` or
         `CertificateRefused`.
         """
+        self._incoming.write(received)
         while True:
             try:
-                self._tls.do_handshake()
-                break
-            except ssl.SSLWantReadError:
-                await self._flush()
+                is_done = self._step() if run is None else await run(self._step)
             except ssl.SSLError:
                 with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     await self._flush()  # Sends the alert.
                 raise
+            await self._flush()
+            if is_done:
+                break
             if not await self._fetch():
                 raise trio.BrokenResourceError("the other side hung up during the TLS handshake")
-            if wait_for_turn is not None:
-                await wait_for_turn()
-        await self._flush()
         self.peer_certificate = self._tls.getpeercert(binary_form=True)
         if self.peer_certificate is not None:
             self.peer_public_key = public_key_of(self.peer_certificate)
+
+    def _step(self) -> bool:
+        """Processes the received part of the handshake. Returns whether the handshake is complete."""
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        return True
+
+    def awaits_only_finished(self) -> bool:
+        """Whether the rest of a server's handshake is symmetric. A session has its cipher once the keys are agreed."""
+        return self._tls.cipher() is not None and self._tls.context.verify_mode == ssl.CERT_NONE
 
     @property
     def tls(self) -> tuple[str, str]:

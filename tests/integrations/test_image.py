@@ -95,3 +95,8 @@ def test_dev_runs_in_the_image(container: Container) -> None:
 
 def test_the_image_has_the_extras(container: Container) -> None:
     container.run("python", "-c", "import boto3, google.protobuf, h2, obstore, keycluster.console.server")
+
+
+def test_the_image_offers_post_quantum_tls(container: Container) -> None:
+    code = "from keycluster.node.system.client_hello import *; assert max(system_groups().shared) >= POST_QUANTUM_FROM"
+    container.run("python", "-c", code)

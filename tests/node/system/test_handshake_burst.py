@@ -1,17 +1,16 @@
 """Many TLS handshakes at once at a client port, over loopback sockets."""
 
 import ssl
-from collections import Counter
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+import threading
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import pytest
 import trio
-import trio.testing
 
 from keycluster.cluster.environment import ServeLimits
 from keycluster.node.api.limits import DEFAULT_LIMITS, port_limits
-from keycluster.node.system.network import HALF_OPEN_WHEN_FULL, HANDSHAKE_STEPS_PER_TURN, RealNetwork
+from keycluster.node.system.network import HALF_OPEN_WHEN_FULL, RealNetwork
 from tests.support.node.system.tls_parties import new_parties
 
 pytestmark = pytest.mark.slow
@@ -30,15 +29,16 @@ async def silent_clients(**limits):
     serve = partial(
         network.serve_plain,
         identity=parties.node("n1", parties.client_ca).identity,
-        limits=ServeLimits(half_open_max=HALF_OPEN_MAX, handshake_seconds=60, **limits),
+        limits=ServeLimits(**{"half_open_max": HALF_OPEN_MAX, "handshake_seconds": 60, **limits}),
     )
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
             address = await nursery.start(serve, "127.0.0.1:0", greet)
             statistics = network.statistics()[address]
 
-            async def connect():
-                return await stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", int(address[10:])))
+            async def connect(source="127.0.0.1"):
+                stream = await trio.open_tcp_stream("127.0.0.1", int(address[10:]), local_address=source)
+                return await stack.enter_async_context(stream)
 
             clients = [await connect() for _ in range(CLIENTS)]
             while statistics.accepted + statistics.over_limit < CLIENTS:  # noqa: ASYNC110  # The port has no event.
@@ -68,27 +68,36 @@ async def test_half_open_connections_do_not_fill_a_port():
         assert statistics.over_limit == 0
 
 
-async def test_handshakes_that_arrive_together_share_the_event_loop(monkeypatch):
-    hello, turn, steps = ssl.MemoryBIO(), 0, Counter()
-    with suppress(ssl.SSLWantReadError):
-        client_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
-    content, do_handshake = hello.read(), ssl.SSLObject.do_handshake
+async def test_a_source_that_floods_the_port_evicts_only_its_own_connections():
+    async with silent_clients(half_open_max=CLIENTS + 1) as (_, connect, statistics):
+        other = await connect(source="127.0.0.2")
+        for _ in range(2 * CLIENTS):
+            await connect()
+        while statistics.evicted < 2 * CLIENTS:  # noqa: ASYNC110  # The port has no event.
+            await trio.sleep(0.01)
+        assert await greeting(other) == b"hello"
 
-    class CountTurns(trio.abc.Instrument):
-        def after_io_wait(self, _timeout):
-            nonlocal turn
-            turn += 1
 
-    def counted(self):
-        steps[turn] += 1
+@pytest.mark.parametrize(
+    ("newest", "group", "expected"),
+    [
+        (ssl.TLSVersion.TLSv1_3, "prime256v1", [True, True]),
+        (ssl.TLSVersion.TLSv1_3, "secp384r1", [False, True]),
+        (ssl.TLSVersion.TLSv1_2, "prime256v1", [False, False]),
+    ],
+)
+async def test_only_steps_that_are_known_to_be_short_run_on_the_event_loop(monkeypatch, newest, group, expected):
+    on_loop, do_handshake = [], ssl.SSLObject.do_handshake
+
+    def noted(self):
+        if self.server_side:
+            on_loop.append(threading.current_thread() is threading.main_thread())
         do_handshake(self)
 
-    async with silent_clients() as (clients, _, _), trio.open_nursery() as nursery:
-        await trio.testing.wait_all_tasks_blocked()
-        monkeypatch.setattr(ssl.SSLObject, "do_handshake", counted)
-        trio.lowlevel.add_instrument(CountTurns())
-        for client in clients:
-            nursery.start_soon(client.send_all, content)
-            nursery.start_soon(client.receive_some)
-    assert steps.total() == CLIENTS
-    assert max(steps.values()) <= HANDSHAKE_STEPS_PER_TURN
+    monkeypatch.setattr(ssl.SSLObject, "do_handshake", noted)
+    context = client_context()
+    context.maximum_version = newest
+    context.set_ecdh_curve(group)
+    async with silent_clients() as (clients, _, _):
+        assert await trio.SSLStream(clients[0], context, https_compatible=True).receive_some() == b"hello"
+    assert on_loop == expected

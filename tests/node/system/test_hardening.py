@@ -144,12 +144,12 @@ def test_key_reaches_tls_in_a_hardened_process() -> None:
     code = (
         "import os, sys\n"
         "from keycluster.node.system.hardening import harden\n"
-        "from keycluster.node.system.network import _server_context\n"
+        "from keycluster.node.system.tls_contexts import server_context\n"
         "from tests.support.node.system.tls_parties import new_parties\n"
         "parties = new_parties()\n"
         "if os.getuid() == 0: os.setresgid(65534, 65534, 65534); os.setresuid(65534, 65534, 65534)\n"
         "harden()\n"
-        "_server_context(parties.node('n1', parties.client_ca).identity)\n"
+        "server_context(parties.node('n1', parties.client_ca).identity)\n"
         "print('loaded')"
     )
     done = subprocess.run(

@@ -11,9 +11,10 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from keycluster.cluster.environment import ByteStream
-from keycluster.node.system.network import RealNetwork, _client_context
-from keycluster.node.system.ready_sockets import ReadySockets
+from keycluster.node.system.network import RealNetwork
+from keycluster.node.system.ready_sockets import ReadySockets, Traffic
 from keycluster.node.system.streams import PlainStream
+from keycluster.node.system.tls_contexts import client_context
 from tests.support.node.system.tls_parties import new_parties
 
 DEADLINE = 20.0
@@ -62,7 +63,7 @@ async def connected(*, tls: bool) -> AsyncIterator[Ends]:
             address = await nursery.start(partial(RealNetwork().serve_plain, "127.0.0.1:0", keep, identity=identity))
             client: trio.abc.Stream = await trio.open_tcp_stream("127.0.0.1", int(address.rpartition(":")[2]))
             if tls:
-                client = trio.SSLStream(client, _client_context(None), https_compatible=False)
+                client = trio.SSLStream(client, client_context(None), https_compatible=False)
                 await client.do_handshake()
             try:
                 yield client, await take_accepted.receive()
@@ -151,7 +152,7 @@ async def test_waiting_ends_when_cancelled_or_closed(tls: bool) -> None:
 
 async def test_all_that_are_ready_are_read_before_any_proceeds(nursery: trio.Nursery) -> None:
     steps = []
-    with closing(ReadySockets()) as port, ExitStack() as stack:
+    with closing(ReadySockets(Traffic())) as port, ExitStack() as stack:
         for _ in range(3):
             client, accepted = map(stack.enter_context, socket.socketpair())
             collected = Collected(PlainStream(accepted, port))

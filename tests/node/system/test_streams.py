@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.environment import ByteStream
-from keycluster.node.system.network import _client_context, _server_context
 from keycluster.node.system.streams import SOCKET_READ_BYTES, PlainStream, TlsStream
+from keycluster.node.system.tls_contexts import client_context, server_context
 from tests.support.node.system.tls_parties import new_parties
 
 DEADLINE = 20.0
@@ -25,7 +25,7 @@ Pair = tuple[ByteStream, ByteStream]
 @pytest.fixture(scope="module")
 def contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
     parties = new_parties()
-    return _client_context(None), _server_context(parties.node("n1", parties.client_ca).identity)
+    return client_context(None), server_context(parties.node("n1", parties.client_ca).identity)
 
 
 @asynccontextmanager

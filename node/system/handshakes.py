@@ -1,0 +1,193 @@
+"""Shares a port's capacity for TLS handshakes between source addresses (decisions/tls-streams.md).
+
+The client chooses what a handshake costs the server, by its key exchange group and its certificates, and it needs no
+credentials to do so. So only steps that are known to be short run on the event loop, for a bounded share of its time.
+All others run in a thread, where OpenSSL releases the GIL.
+"""
+
+import threading
+from collections.abc import Callable
+from functools import lru_cache
+from ipaddress import ip_network
+from math import inf
+from time import thread_time
+from typing import Final, cast
+
+import outcome
+import trio
+
+from keycluster.node.system.ready_sockets import Traffic
+from keycluster.node.system.streams import PlainStream
+
+TURN_SECONDS: Final = 0.001
+"""The CPU time after which no further step starts in one turn of the event loop."""
+LOOP_SHARE: Final = 0.1
+"""The fraction of the event loop's time that steps get while established connections are in use. Accepting a
+connection, serving its first request and closing it take about three times as much again."""
+BURST_SECONDS: Final = 0.002
+"""The CPU time that steps may take beyond their share, so that a single handshake never waits."""
+IN_USE_SECONDS: Final = 0.1
+"""Established connections count as in use for this long after a read. That covers the response to it."""
+SOURCES_REMEMBERED: Final = 4_096
+"""The most sources whose CPU time is remembered. Beyond it, the one that was served longest ago is forgotten."""
+IPV6_PREFIX_BITS: Final = 64
+"""One machine usually gets a whole network of this size."""
+
+Step = Callable[[], bool]
+"""Processes the received part of a handshake, and returns whether the handshake is complete."""
+
+
+def source_of(address: str) -> str:
+    """Returns the IPv4 address or the IPv6 network of a `host:port`."""
+    host = address.rpartition(":")[0]
+    return _network_of(host) if host.startswith("[") else host
+
+
+@lru_cache(maxsize=SOURCES_REMEMBERED)
+def _network_of(host: str) -> str:
+    return str(ip_network((host[1:-1].partition("%")[0], IPV6_PREFIX_BITS), strict=False))
+
+
+class HalfOpenConnections:
+    """A port's connections whose handshake hasn't finished, by source."""
+
+    def __init__(self) -> None:
+        self._sources: dict[PlainStream, str] = {}
+        self._by_source: dict[str, dict[PlainStream, trio.CancelScope]] = {}  # Each in order of arrival.
+
+    def __len__(self) -> int:
+        return len(self._sources)
+
+    def add(self, plain: PlainStream, scope: trio.CancelScope) -> None:
+        """Adds a connection, or moves it to the source that its `peer_address` names now."""
+        self.discard(plain)
+        source = self._sources[plain] = source_of(plain.peer_address)
+        self._by_source.setdefault(source, {})[plain] = scope
+
+    def discard(self, plain: PlainStream) -> None:
+        source = self._sources.pop(plain, None)
+        if source is not None:
+            del self._by_source[source][plain]
+            if not self._by_source[source]:
+                del self._by_source[source]
+
+    def evict(self) -> None:
+        """Cancels the oldest connection of the source that has the most."""
+        plain, scope = next(iter(max(self._by_source.values(), key=len).items()))
+        self.discard(plain)
+        scope.cancel()
+
+
+class HandshakeScheduler:
+    """Runs the steps of one port's handshakes. Callers pass them to the queue `short` or `long`."""
+
+    def __init__(self) -> None:
+        self.short = StepQueue()
+        self.long = StepQueue()
+
+    async def run(self, traffic: Traffic) -> None:
+        """Serves both queues until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_in_thread)
+            await self._run_on_loop(traffic)
+
+    async def _run_on_loop(self, traffic: Traffic) -> None:
+        paid_at, used_at, reads = -inf, -inf, 0
+        while True:
+            await self.short.wait_for_steps()
+            spent = 0.0
+            while spent < TURN_SECONDS and (seconds := self.short.run_next(trio.lowlevel.reschedule)) is not None:
+                spent += seconds
+            now = trio.current_time()
+            paid_at = max(paid_at, now - BURST_SECONDS / LOOP_SHARE) + spent / LOOP_SHARE
+            if reads != traffic.reads[0]:
+                reads, used_at = traffic.reads[0], now
+            if now - used_at > IN_USE_SECONDS:
+                paid_at = min(paid_at, now)  # Nobody else wanted the time.
+            if paid_at > now:
+                await trio.sleep_until(paid_at)
+
+    async def _run_in_thread(self) -> None:
+        token = trio.lowlevel.current_trio_token()
+        limiter = trio.CapacityLimiter(1)  # Other threads mustn't delay this one, nor the other way round.
+
+        def wake(task: trio.lowlevel.Task, result: "outcome.Outcome[bool]") -> None:
+            token.run_sync_soon(trio.lowlevel.reschedule, task, result)
+
+        def drain() -> None:
+            while self.long.run_next(wake) is not None:
+                pass
+
+        while True:
+            await self.long.wait_for_steps()
+            await trio.to_thread.run_sync(drain, thread_name="TLS handshakes", limiter=limiter)
+
+
+class StepQueue:
+    """Handshake steps that wait to be run. The source that has used the least CPU time goes next.
+
+    This is start-time fair queueing: a source that was idle starts level with the one that was served last, so it can't
+    save up time. One thread at a time may call `run_next`.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting: dict[str, dict[trio.lowlevel.Task, Step]] = {}
+        self._used: dict[str, float] = {}  # Only `run_next` touches this and `_level`.
+        self._level = 0.0
+        self._runner = trio.lowlevel.ParkingLot()
+
+    async def call(self, source: str, step: Step) -> bool:
+        """Queues `step` and returns its result. A step that has begun can't be cancelled."""
+        task = trio.lowlevel.current_task()
+        with self._lock:
+            self._waiting.setdefault(source, {})[task] = step
+        if self._runner:
+            self._runner.unpark()
+
+        def leave(_raise_cancel: object) -> trio.lowlevel.Abort:
+            with self._lock:
+                return trio.lowlevel.Abort.SUCCEEDED if self._take(source, task) else trio.lowlevel.Abort.FAILED
+
+        return cast(bool, await trio.lowlevel.wait_task_rescheduled(leave))
+
+    async def wait_for_steps(self) -> None:
+        """Returns in a later turn of the event loop, once there are steps."""
+        if self._waiting:
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._runner.park()
+
+    def run_next(self, wake: Callable[[trio.lowlevel.Task, "outcome.Outcome[bool]"], None]) -> float | None:
+        """Runs one step, and passes its caller and result to `wake`. Returns its CPU time, or None if none waits."""
+        with self._lock:
+            if not self._waiting:
+                return None
+            source = min(self._waiting, key=self._start_of)
+            task, step = next(iter(self._waiting[source].items()))
+            self._take(source, task)
+        began = thread_time()
+        result = outcome.capture(step)
+        seconds = thread_time() - began
+        self._charge(source, seconds)
+        wake(task, result)
+        return seconds
+
+    def _take(self, source: str, task: trio.lowlevel.Task) -> bool:
+        """Removes a task's step from the queue. Returns whether it was still there."""
+        steps = self._waiting.get(source, {})
+        if steps.pop(task, None) is None:
+            return False
+        if not steps:
+            del self._waiting[source]
+        return True
+
+    def _start_of(self, source: str) -> float:
+        return max(self._used.get(source, 0.0), self._level)
+
+    def _charge(self, source: str, seconds: float) -> None:
+        self._level = self._start_of(source)
+        self._used.pop(source, None)
+        self._used[source] = self._level + seconds
+        if len(self._used) > SOURCES_REMEMBERED:
+            del self._used[next(iter(self._used))]

@@ -1,0 +1,156 @@
+"""Builds the TLS contexts of a node's ports and outgoing connections. They follow security.md, 8 and 9:
+
+- The version is always 1.3, except for the AWS API, KMIP and OIDC issuers, whose other ends may support only 1.2.
+- There are no session tickets, because a resumed session would accept a certificate that has expired since.
+- The peer port requires a client certificate from the peer CA. No other CA is ever loaded.
+"""
+
+import os
+import ssl
+from contextlib import suppress
+from functools import lru_cache
+
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_der_private_key,
+)
+
+from keycluster.cluster.environment import Renewable, TlsIdentity, Trusted, each_of, present
+from keycluster.node.system.client_hello import groups_in, is_cheap, should_use_p256, system_groups
+from keycluster.node.system.descriptors import open_memory_file
+
+
+class ServerContexts:
+    """One port's TLS contexts. They are rebuilt when the port's identity or its clients' CAs change."""
+
+    def __init__(
+        self,
+        identity: Renewable[TlsIdentity],
+        client_ca: Renewable[Trusted] | None = None,
+        *,
+        oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
+    ) -> None:
+        self._identity = identity
+        self._client_ca = client_ca
+        self._oldest = oldest
+        self._made_for = self._wanted()
+        self._contexts = {False: self._make(only_p256=False)}  # By whether they allow only P-256.
+        self._authenticates_quickly = self._is_quick()
+
+    def for_hello(self, received: bytes) -> tuple[ssl.SSLContext, int]:
+        """Returns the context for a client whose first bytes are `received`, and how many of the handshake's first
+        steps are certain to be short. Raises `trio.BrokenResourceError`."""
+        if (wanted := self._wanted()) != self._made_for:
+            self._made_for, self._contexts = wanted, {}
+            self._authenticates_quickly = self._is_quick()
+        groups = groups_in(received)
+        only_p256 = should_use_p256(groups, system_groups())
+        if only_p256 not in self._contexts:
+            try:
+                self._contexts[only_p256] = self._make(only_p256=only_p256)
+            except OSError as error:  # Out of file descriptors. The next connection tries again.
+                raise trio.BrokenResourceError(f"the certificate can't be loaded: {error}") from error
+        short_steps = 2 if only_p256 else int(is_cheap(groups, system_groups()))  # A HelloRetryRequest is one more.
+        return self._contexts[only_p256], short_steps if self._authenticates_quickly else 0
+
+    def certificate(self) -> bytes:
+        """Returns the port's current certificate."""
+        return present(self._identity).certificate
+
+    def _wanted(self) -> tuple[TlsIdentity, Trusted | None]:
+        return present(self._identity), None if self._client_ca is None else each_of(self._client_ca)
+
+    def _is_quick(self) -> bool:
+        """Whether the server's signature is cheap, and there are no client certificates to verify."""
+        identity, client_ca = self._made_for
+        key = x509.load_der_x509_certificate(identity.certificate).public_key()
+        return client_ca is None and isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1)
+
+    def _make(self, *, only_p256: bool) -> ssl.SSLContext:
+        identity, client_ca = self._made_for
+        context = server_context(identity, oldest=self._oldest)
+        if client_ca is not None:
+            _require_certificate(context, client_ca)
+        if only_p256:
+            context.set_ecdh_curve("prime256v1")
+        return context
+
+
+@lru_cache(maxsize=64)
+def https_context(ca_certificates: tuple[bytes, ...]) -> ssl.SSLContext:
+    """Builds a client's TLS context for other people's servers. Loading the operating system's CAs is slow."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An operator may trust just an intermediate CA.
+    if ca_certificates:
+        context.load_verify_locations(cadata=b"".join(ca_certificates))
+    else:
+        context.load_default_certs()
+    return context
+
+
+def client_context(ca: Trusted | None) -> ssl.SSLContext:
+    """Builds a client's TLS context that trusts only `ca` (DER). With None, the server's certificate is unchecked."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    if ca is None:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        context.load_verify_locations(cadata=b"".join(each_of(ca)))
+    return context
+
+
+def server_context(identity: TlsIdentity, *, oldest: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = oldest
+    context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")  # Affects only TLS 1.2, not the cipher suites of 1.3.
+    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+    context.num_tickets = 0
+    load_identity(context, identity)
+    return context
+
+
+def check_identity(identity: TlsIdentity) -> None:
+    """Runs a TLS handshake in memory. Raises `ssl.SSLError` if a server can't use the identity."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = server_context(identity).wrap_bio(to_server, to_client, server_side=True)
+    client = client_context(None).wrap_bio(to_client, to_server)
+    for side in (client, server, client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+
+
+def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
+    """Requires clients to present a certificate from `ca` (DER), and from no other CA."""
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    context.load_verify_locations(cadata=b"".join(each_of(ca)))
+
+
+def load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
+    """Loads certificates and private key into the context.
+
+    Python's `ssl` reads them only from files. So it gets an in-memory file, in which the key is encrypted under a
+    one-time password.
+    """
+    password = os.urandom(32).hex().encode()
+    # Validating a large RSA key would stall the event loop. `check_identity` has tried the operator's keys.
+    private_key = load_der_private_key(identity.private_key, None, unsafe_skip_rsa_key_validation=True)
+    certificates = [x509.load_der_x509_certificate(der) for der in (identity.certificate, *identity.chain)]
+    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
+    pem += private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
+    descriptor = open_memory_file("tls-identity")
+    try:
+        with os.fdopen(descriptor, "wb", closefd=False) as file:
+            file.write(pem)
+        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=password)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,117 @@
+"""A port's TLS handshakes get a bounded share of time, which source addresses share equally."""
+
+import threading
+from collections import Counter
+from functools import partial
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from keycluster.node.system import handshakes
+from keycluster.node.system.handshakes import LOOP_SHARE, TURN_SECONDS, HandshakeScheduler, source_of
+from keycluster.node.system.ready_sockets import Traffic
+from tests.support.node.api.turn_meter import TurnMeter
+
+STEP_S = 0.0004
+
+
+class Port:
+    """A scheduler whose steps take CPU time by a meter's clock. It runs none until `finish`."""
+
+    def __init__(self, nursery, monkeypatch):
+        self.scheduler, self.traffic, self.meter, self.order = HandshakeScheduler(), Traffic(), TurnMeter(), []
+        self._nursery, self._left, self._is_running = nursery, 0, False
+        monkeypatch.setattr(handshakes, "thread_time", self.meter.now)
+
+    def step(self, source, seconds):
+        self.order.append(source)
+        self.meter.spend(seconds)
+        return True
+
+    async def queue(self, source, seconds, count, kind="short"):
+        async def call():
+            await getattr(self.scheduler, kind).call(source, partial(self.step, source, seconds))
+            self._left -= 1
+
+        self._left += count
+        for _ in range(count):
+            self._nursery.start_soon(call)
+        await wait_all_tasks_blocked()
+
+    async def finish(self, *, beside_traffic=False):
+        """Runs all queued steps. Returns the seconds that this took."""
+        began = trio.current_time()
+        if not self._is_running:
+            self._is_running = True
+            self._nursery.start_soon(self.scheduler.run, self.traffic)
+        with trio.fail_after(60):
+            while self._left:
+                self.traffic.reads[0] += beside_traffic
+                await trio.sleep(0.001)
+        return trio.current_time() - began
+
+
+@pytest.fixture
+async def port(nursery, monkeypatch):
+    return Port(nursery, monkeypatch)
+
+
+@pytest.mark.parametrize("kind", ["short", "long"])
+async def test_sources_share_time_and_not_steps(port, kind):
+    await port.queue("costly", 10, 3, kind)
+    await port.queue("cheap", 1, 15, kind)
+    await port.finish()
+    assert port.order == ["costly", *10 * ["cheap"], "costly", *5 * ["cheap"], "costly"]
+
+
+async def test_an_idle_source_saves_up_no_time(port):
+    await port.queue("busy", 1, 50)
+    await port.finish()
+    port.order.clear()
+    async with trio.open_nursery() as nursery:
+        for source in ("idle", "busy") * 10:
+            nursery.start_soon(port.scheduler.short.call, source, partial(port.step, source, 1))
+    assert Counter(port.order[:10])["busy"] >= 4
+
+
+async def test_a_turn_of_the_event_loop_runs_few_steps(port):
+    await port.queue("a", STEP_S, 100)
+    with port.meter.running():
+        await port.finish()
+    assert port.meter.longest <= TURN_SECONDS + STEP_S
+
+
+async def test_steps_are_paced_only_beside_established_connections(port, autojump_clock):
+    await port.queue("a", STEP_S, 1_000)
+    assert await port.finish(beside_traffic=True) == pytest.approx(1_000 * STEP_S / LOOP_SHARE, rel=0.05)
+    await trio.sleep(1)
+    port.traffic.reads[0] += 1
+    await port.queue("a", STEP_S, 2)
+    assert await port.finish() == 0, "one handshake doesn't wait"
+    await trio.sleep(1)
+    await port.queue("a", STEP_S, 1_000)
+    assert await port.finish() == 0
+
+
+async def test_a_cancelled_step_never_runs_and_an_error_reaches_its_caller(port, nursery):
+    with trio.move_on_after(0.01):
+        await port.scheduler.long.call("gone", partial(port.step, "gone", 1))
+    await port.finish()
+    with pytest.raises(ZeroDivisionError):
+        await port.scheduler.long.call("broken", lambda: 1 / 0)
+    assert not await port.scheduler.long.call("a", lambda: threading.current_thread() is threading.main_thread())
+    assert port.order == []
+
+
+async def test_the_time_of_few_sources_is_remembered(port, monkeypatch):
+    monkeypatch.setattr(handshakes, "SOURCES_REMEMBERED", 5)
+    for number in range(20):
+        await port.queue(f"10.0.0.{number}", 1, 1)
+    await port.finish()
+    assert (len(port.order), len(port.scheduler.short._used)) == (20, 5)
+
+
+def test_an_ipv6_network_is_one_source():
+    assert source_of("[2001:db8::1]:1") == source_of("[2001:db8::2%eth0]:2") != source_of("[2001:db8:0:1::1]:1")
+    assert source_of("10.0.0.1:1") == source_of("10.0.0.1:2") != source_of("10.0.0.2:1")
