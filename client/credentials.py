@@ -9,14 +9,17 @@ import math
 import os
 import re
 import socket
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
 from keycluster.client.system import machine_seconds
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.text import read_text
 
 if TYPE_CHECKING:
@@ -33,6 +36,8 @@ TOKEN_FILE_BYTES_MAX: Final = 65_536
 BOTOCORE_SECONDS_MIN: Final = 30.0
 BOTOCORE_SECONDS_MAX: Final = 3_840.0
 BOTOCORE_STATIC_SECONDS: Final = 300.0
+POLL_SECONDS_MIN: Final = 0.001
+POLL_SECONDS_MAX: Final = 0.05
 _SESSION_NAME_CLAIM: Final = "https://aws.amazon.com/role_session_name"
 
 
@@ -261,10 +266,25 @@ class BotocoreChain(CredentialProvider):
 
 
 async def in_thread(work: Callable[[], T]) -> T:
-    """Runs blocking work off the event loop. If the caller is cancelled, the thread finishes on its own."""
+    """Runs blocking work off the event loop. If the caller is cancelled, the thread finishes on its own.
+
+    On asyncio, anyio's threads would keep the process from exiting while the work hangs. Polling works on every event
+    loop, and leaves the thread no reference to one that may have closed.
+    """
     import anyio  # noqa: PLC0415  # Commands that only read an endpoints file shouldn't wait for it.
 
-    return await anyio.to_thread.run_sync(work, abandon_on_cancel=True)
+    result, backoff = Future[T](), Backoff(first_s=POLL_SECONDS_MIN, longest_s=POLL_SECONDS_MAX)
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except BaseException as error:  # noqa: BLE001  # Raised again in the caller.
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="keycluster credentials", daemon=True).start()
+    while not result.done():  # noqa: ASYNC110
+        await anyio.sleep(backoff.take())
+    return result.result()
 
 
 def _session(given: "wire.Credentials", seconds: int) -> FetchedCredentials:

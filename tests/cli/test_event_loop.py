@@ -1,7 +1,9 @@
-"""Ctrl-C during a command's calls."""
+"""Ctrl-C and timeouts during a command's calls."""
 
 import os
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -21,6 +23,19 @@ def _default_handler() -> Iterator[None]:
 
 def interrupt() -> None:
     signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+
+def test_a_credential_source_that_hangs_doesnt_keep_the_process_alive() -> None:
+    code = """
+import anyio, threading
+from keycluster.cli.common.event_loop import run_on_asyncio
+from keycluster.client.credentials import in_thread
+async def give_up():
+    with anyio.move_on_after(0.05):
+        await in_thread(threading.Event().wait)
+run_on_asyncio(give_up)
+"""
+    subprocess.run([sys.executable, "-c", code], timeout=20, check=True)
 
 
 @pytest.mark.timeout(10)
