@@ -19,6 +19,8 @@ import trio
 from keycluster.node.system.ready_sockets import Traffic
 from keycluster.node.system.streams import PlainStream
 
+SHORT_STEP_BYTES_MAX: Final = 4_096
+"""No step with more input is short: parsing a hello of 64 KiB can take 10 ms. One with ML-KEM-768 has under 2 KiB."""
 TURN_SECONDS: Final = 0.001
 """The CPU time after which no further step starts in one turn of the event loop."""
 LOOP_SHARE: Final = 0.1

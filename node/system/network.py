@@ -35,7 +35,13 @@ from keycluster.cluster.environment import (
 from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
 from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
-from keycluster.node.system.handshakes import HalfOpenConnections, HandshakeScheduler, Step, source_of
+from keycluster.node.system.handshakes import (
+    SHORT_STEP_BYTES_MAX,
+    HalfOpenConnections,
+    HandshakeScheduler,
+    Step,
+    source_of,
+)
 from keycluster.node.system.proxy_protocol import ProxyHeaders, skip_header
 from keycluster.node.system.ready_sockets import ReadySockets, Traffic
 from keycluster.node.system.streams import SOCKET_READ_BYTES, PlainStream, TlsStream
@@ -328,6 +334,7 @@ class _Port:
 
         def run(step: Step) -> Awaitable[bool]:
             is_short = next(steps) <= short_steps or stream.awaits_only_finished()
+            is_short &= stream.unprocessed_bytes <= SHORT_STEP_BYTES_MAX
             return (self._scheduler.short if is_short else self._scheduler.long).call(source, step)
 
         await stream.handshake(hello, run)

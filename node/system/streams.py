@@ -278,6 +278,10 @@ class TlsStream:
             return False
         return True
 
+    @property
+    def unprocessed_bytes(self) -> int:
+        return self._incoming.pending
+
     def awaits_only_finished(self) -> bool:
         """Whether the rest of a server's handshake is symmetric. A session has its cipher once the keys are agreed."""
         return self._tls.cipher() is not None and self._tls.context.verify_mode == ssl.CERT_NONE

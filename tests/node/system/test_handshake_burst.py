@@ -79,14 +79,17 @@ async def test_a_source_that_floods_the_port_evicts_only_its_own_connections():
 
 
 @pytest.mark.parametrize(
-    ("newest", "group", "expected"),
+    ("newest", "group", "protocols", "expected"),
     [
-        (ssl.TLSVersion.TLSv1_3, "prime256v1", [True, True]),
-        (ssl.TLSVersion.TLSv1_3, "secp384r1", [False, True]),
-        (ssl.TLSVersion.TLSv1_2, "prime256v1", [False, False]),
+        (ssl.TLSVersion.TLSv1_3, "prime256v1", 0, [True, True]),
+        (ssl.TLSVersion.TLSv1_3, "prime256v1", 30, [False, True]),
+        (ssl.TLSVersion.TLSv1_3, "secp384r1", 0, [False, True]),
+        (ssl.TLSVersion.TLSv1_2, "prime256v1", 0, [False, False]),
     ],
 )
-async def test_only_steps_that_are_known_to_be_short_run_on_the_event_loop(monkeypatch, newest, group, expected):
+async def test_only_steps_that_are_known_to_be_short_run_on_the_event_loop(
+    monkeypatch, newest, group, protocols, expected
+):
     on_loop, do_handshake = [], ssl.SSLObject.do_handshake
 
     def noted(self):
@@ -98,6 +101,7 @@ async def test_only_steps_that_are_known_to_be_short_run_on_the_event_loop(monke
     context = client_context()
     context.maximum_version = newest
     context.set_ecdh_curve(group)
+    context.set_alpn_protocols(["http/1.1", *protocols * [200 * "x"]])
     async with silent_clients() as (clients, _, _):
         assert await trio.SSLStream(clients[0], context, https_compatible=True).receive_some() == b"hello"
     assert on_loop == expected
