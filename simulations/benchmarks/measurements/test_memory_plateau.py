@@ -26,7 +26,7 @@ ROUNDS = int(os.environ.get("KEYCLUSTER_ROUNDS", "600"))
 PARTS = 10
 DIVISOR = 64
 GROWTH_MIB_MAX = 2.5
-"""For the second half of the run. malloc's free space still grows then, in steps of up to 2 MiB."""
+"""The limit on growth in the second half of the run, when malloc's free space still grows in steps of up to 2 MiB."""
 
 NODE_WITH_DIVIDED_LIMITS = """
 import functools, runpy
