@@ -6,6 +6,7 @@ All others run in a thread, where OpenSSL releases the GIL.
 """
 
 import threading
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import ip_network
@@ -134,16 +135,21 @@ class StepQueue:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: dict[str, dict[trio.lowlevel.Task, Step]] = {}
+        self._waiting: dict[str, OrderedDict[trio.lowlevel.Task, Step]] = {}
         self._used: dict[str, float] = {}  # Only `run_next` touches this and `_level`.
         self._level = 0.0
         self._runner = trio.lowlevel.ParkingLot()
 
-    async def call(self, source: str, step: Step) -> bool:
-        """Queues `step` and returns its result. A step that has begun can't be cancelled."""
+    async def call(self, source: str, step: Step, *, has_begun: bool = False) -> bool:
+        """Queues `step` and returns its result. It can't be cancelled while it runs.
+
+        A handshake that `has_begun` goes before the source's others, so that an overloaded port still finishes some.
+        """
         task = trio.lowlevel.current_task()
         with self._lock:
-            self._waiting.setdefault(source, {})[task] = step
+            steps = self._waiting.setdefault(source, OrderedDict())
+            steps[task] = step
+            steps.move_to_end(task, last=not has_begun)
         if self._runner:
             self._runner.unpark()
 
@@ -177,8 +183,8 @@ class StepQueue:
 
     def _take(self, source: str, task: trio.lowlevel.Task) -> bool:
         """Removes a task's step from the queue. Returns whether it was still there."""
-        steps = self._waiting.get(source, {})
-        if steps.pop(task, None) is None:
+        steps = self._waiting.get(source)
+        if steps is None or steps.pop(task, None) is None:
             return False
         if not steps:
             del self._waiting[source]

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import count
-from math import inf
 
 import trio
 
@@ -226,6 +225,8 @@ class _Port:
         self._needs_current_certificate = needs_current_certificate
         self._until = until or trio.sleep_forever
         self._half_open = HalfOpenConnections()
+        self._queued = HalfOpenConnections()
+        """The connections whose hello waits for its turn. The delay is the server's, so `half_open_max` spares them."""
         self._scheduler = HandshakeScheduler()
 
     async def run(
@@ -302,29 +303,41 @@ class _Port:
 
     async def _shake_in_time(self, plain: PlainStream) -> PlainStream | TlsStream | None:
         """Runs the handshake and returns the stream, or None if the client was too slow, evicted or rejected."""
-        is_nearly_full = self._limits.connections_max - self.statistics.connections < HALF_OPEN_WHEN_FULL
-        if len(self._half_open) >= min(self._limits.half_open_max, HALF_OPEN_WHEN_FULL if is_nearly_full else inf):
-            self.statistics.evicted += 1
-            self._half_open.evict()
+        self._make_room()
         stream: PlainStream | TlsStream | None = None
         with trio.move_on_after(self._limits.handshake_seconds) as scope:
             self._half_open.add(plain, scope)
-            self.statistics.half_open = len(self._half_open)
+            self._count_half_open()
             try:
                 if self._prepare is not None:
                     await self._prepare(plain)
                     self._half_open.add(plain, scope)  # A PROXY header names the real source.
-                stream = plain if self._tls is None else await self._shake(self._tls, plain)
+                stream = plain if self._tls is None else await self._shake(self._tls, plain, scope)
             except (ssl.SSLError, trio.BrokenResourceError, CertificateRefused):
                 pass
             finally:
                 self._half_open.discard(plain)
-                self.statistics.half_open = len(self._half_open)
+                self._queued.discard(plain)
+                self._count_half_open()
         if stream is None:
             self.statistics.handshakes_failed += 1
         return stream
 
-    async def _shake(self, tls: ServerContexts, plain: PlainStream) -> TlsStream:
+    def _make_room(self) -> None:
+        """Evicts a connection if there are too many in a handshake for one more."""
+        crowded = self._half_open
+        is_nearly_full = self._limits.connections_max - self.statistics.connections < HALF_OPEN_WHEN_FULL
+        if is_nearly_full and len(self._half_open) + len(self._queued) >= HALF_OPEN_WHEN_FULL:
+            crowded = max(self._half_open, self._queued, key=len)
+        elif len(self._half_open) < self._limits.half_open_max:
+            return
+        self.statistics.evicted += 1
+        crowded.evict()
+
+    def _count_half_open(self) -> None:
+        self.statistics.half_open = len(self._half_open) + len(self._queued)
+
+    async def _shake(self, tls: ServerContexts, plain: PlainStream, scope: trio.CancelScope) -> TlsStream:
         hello = await plain.receive_some(SOCKET_READ_BYTES)
         if not hello:
             raise trio.BrokenResourceError("the other side hung up before the TLS handshake")
@@ -332,10 +345,21 @@ class _Port:
         shown, stream, source = tls.certificate(), TlsStream(plain, context), source_of(plain.peer_address)
         steps = count(1)
 
-        def run(step: Step) -> Awaitable[bool]:
-            is_short = next(steps) <= short_steps or stream.awaits_only_finished()
-            is_short &= stream.unprocessed_bytes <= SHORT_STEP_BYTES_MAX
-            return (self._scheduler.short if is_short else self._scheduler.long).call(source, step)
+        async def run(step: Step) -> bool:
+            number, is_small = next(steps), stream.unprocessed_bytes <= SHORT_STEP_BYTES_MAX
+            is_short = is_small and (number <= short_steps or stream.awaits_only_finished())
+            queue = self._scheduler.short if is_short else self._scheduler.long
+            if number > 1 or not is_small or scope.cancel_called:
+                return await queue.call(source, step, has_begun=number > 1)
+            self._half_open.discard(plain)
+            self._queued.add(plain, scope)
+            is_done = await queue.call(source, step)
+            self._queued.discard(plain)
+            if len(self._half_open) >= self._limits.half_open_max:
+                self._make_room()
+            self._half_open.add(plain, scope)
+            scope.relative_deadline = self._limits.handshake_seconds  # Or a long queue would let no handshake finish.
+            return is_done
 
         await stream.handshake(hello, run)
         if self._needs_current_certificate and tls.certificate() != shown:

@@ -78,6 +78,30 @@ async def test_a_source_that_floods_the_port_evicts_only_its_own_connections():
         assert await greeting(other) == b"hello"
 
 
+async def test_a_burst_that_waits_for_the_server_loses_no_connection(monkeypatch):
+    """The clients arrive faster than handshakes may run beside established connections."""
+    monkeypatch.setattr("keycluster.node.system.handshakes.LOOP_SHARE", 0.02)
+    network, parties = RealNetwork(), new_parties()
+    limits = ServeLimits(half_open_max=CLIENTS // 2, handshake_seconds=60)
+    serve = partial(network.serve_plain, identity=parties.node("n1", parties.client_ca).identity, limits=limits)
+    context, greetings = client_context(), []
+    context.set_ecdh_curve("prime256v1")
+
+    async def client(connection):
+        async with connection:
+            greetings.append(await trio.SSLStream(connection, context, https_compatible=True).receive_some())
+
+    with trio.fail_after(60):
+        async with trio.open_nursery() as server:
+            address = await server.start(serve, "127.0.0.1:0", greet)
+            async with trio.open_nursery() as clients:
+                for _ in range(3 * CLIENTS):
+                    network.traffic.reads[0] += 1
+                    clients.start_soon(client, await trio.open_tcp_stream("127.0.0.1", int(address[10:])))
+            server.cancel_scope.cancel()
+    assert greetings == [b"hello"] * 3 * CLIENTS
+
+
 @pytest.mark.parametrize(
     ("newest", "group", "protocols", "expected"),
     [

@@ -65,6 +65,14 @@ async def test_sources_share_time_and_not_steps(port, kind):
     assert port.order == ["costly", *10 * ["cheap"], "costly", *5 * ["cheap"], "costly"]
 
 
+async def test_a_handshake_that_has_begun_goes_first(port, nursery):
+    await port.queue("a", 1, 3)
+    nursery.start_soon(partial(port.scheduler.short.call, "a", partial(port.step, "begun", 1), has_begun=True))
+    await wait_all_tasks_blocked()
+    await port.finish()
+    assert port.order == ["begun", "a", "a", "a"]
+
+
 async def test_an_idle_source_saves_up_no_time(port):
     await port.queue("busy", 1, 50)
     await port.finish()
