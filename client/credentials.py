@@ -13,6 +13,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self, TypeVar
@@ -38,6 +39,9 @@ BOTOCORE_SECONDS_MAX: Final = 3_840.0
 BOTOCORE_STATIC_SECONDS: Final = 300.0
 POLL_SECONDS_MIN: Final = 0.001
 POLL_SECONDS_MAX: Final = 0.05
+THREADS_MAX: Final = 1_024
+"""The limit on a process's blocked reads. A source that hangs, such as a dead mount, adds one at each renewal."""
+_THREAD_NAME: Final = "keycluster credentials"
 _SESSION_NAME_CLAIM: Final = "https://aws.amazon.com/role_session_name"
 
 
@@ -281,7 +285,9 @@ async def in_thread(work: Callable[[], T]) -> T:
         except BaseException as error:  # noqa: BLE001  # Raised again in the caller.
             result.set_exception(error)
 
-    threading.Thread(target=run, name="keycluster credentials", daemon=True).start()
+    if sum(thread.name == _THREAD_NAME for thread in threading.enumerate()) >= THREADS_MAX:
+        raise CredentialsUnavailable(f"{THREADS_MAX} earlier reads of credentials are still waiting")
+    threading.Thread(target=copy_context().run, args=(run,), name=_THREAD_NAME, daemon=True).start()
     while not result.done():  # noqa: ASYNC110
         await anyio.sleep(backoff.take())
     return result.result()

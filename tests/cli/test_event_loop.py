@@ -7,11 +7,14 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextvars import ContextVar
 
 import anyio
 import pytest
 
 from keycluster.cli.common.event_loop import run_on_asyncio
+from keycluster.client import credentials
+from keycluster.client.errors import CredentialsUnavailable
 
 
 @pytest.fixture(autouse=True)
@@ -36,6 +39,24 @@ async def give_up():
 run_on_asyncio(give_up)
 """
     subprocess.run([sys.executable, "-c", code], timeout=20, check=True)
+
+
+def test_reads_of_credentials_keep_their_context_and_are_limited(monkeypatch) -> None:
+    monkeypatch.setattr(credentials, "THREADS_MAX", 3)
+    trace, ends = ContextVar("trace"), threading.Event()
+
+    async def read() -> None:
+        trace.set("id")
+        assert await credentials.in_thread(trace.get) == "id"
+        for _ in range(5):
+            with anyio.move_on_after(0.01):
+                await credentials.in_thread(ends.wait)
+
+    try:
+        with pytest.raises(CredentialsUnavailable, match="3 earlier reads"):
+            run_on_asyncio(read)
+    finally:
+        ends.set()
 
 
 @pytest.mark.timeout(10)
