@@ -312,6 +312,7 @@ class ServeLimits:
     connections_max: int = 4096
     """The limit on open connections, including those in a handshake. Further ones are closed on accept."""
     handshake_seconds: float = 5.0
+    """The time allowed until the ClientHello has its response, and then again for the rest of the handshake."""
 
 
 DEFAULT_LIMITS = ServeLimits()

@@ -34,7 +34,8 @@ class ServerLimits:
     """Native API only: the most requests that one connection may have in flight, or have executed from one socket read.
     """
     log_in_seconds: float = 10.0
-    """Time allowed for the TLS handshake, and then again for a login or a first valid request."""
+    """Time allowed for each of: responding to the ClientHello, the rest of the TLS handshake, and a login or a first
+    valid request."""
     idle_seconds: float = 600.0
     message_seconds: float = 20.0
     """Time allowed from the first byte of a frame or request to its last."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import ip_network
 from math import inf
-from time import thread_time
+from time import monotonic, thread_time
 from typing import Final, cast
 
 import outcome
@@ -31,6 +31,9 @@ BURST_SECONDS: Final = 0.002
 """The CPU time that steps may take beyond their share, so that a single handshake never waits."""
 IN_USE_SECONDS: Final = 0.1
 """Established connections count as in use for this long after a read. That covers the response to it."""
+BACKLOG_SECONDS: Final = 1.0
+"""Once a source's oldest step has waited this long, its newest goes first. Under a lasting overload, the clients of the
+oldest would all have given up by their turn."""
 SOURCES_REMEMBERED: Final = 4_096
 """The most sources whose CPU time is remembered. Beyond it, the one that was served longest ago is forgotten."""
 IPV6_PREFIX_BITS: Final = 64
@@ -51,34 +54,76 @@ def _network_of(host: str) -> str:
     return str(ip_network((host[1:-1].partition("%")[0], IPV6_PREFIX_BITS), strict=False))
 
 
-class HalfOpenConnections:
-    """A port's connections whose handshake hasn't finished, by source."""
+class _BySource:
+    """A set of connections, grouped by source."""
 
     def __init__(self) -> None:
         self._sources: dict[PlainStream, str] = {}
-        self._by_source: dict[str, dict[PlainStream, trio.CancelScope]] = {}  # Each in order of arrival.
+        self._groups: dict[str, dict[PlainStream, None]] = {}  # Each in order of arrival.
 
     def __len__(self) -> int:
         return len(self._sources)
 
-    def add(self, plain: PlainStream, scope: trio.CancelScope) -> None:
-        """Adds a connection, or moves it to the source that its `peer_address` names now."""
+    def add(self, plain: PlainStream) -> None:
         self.discard(plain)
         source = self._sources[plain] = source_of(plain.peer_address)
-        self._by_source.setdefault(source, {})[plain] = scope
+        self._groups.setdefault(source, {})[plain] = None
 
     def discard(self, plain: PlainStream) -> None:
         source = self._sources.pop(plain, None)
         if source is not None:
-            del self._by_source[source][plain]
-            if not self._by_source[source]:
-                del self._by_source[source]
+            del self._groups[source][plain]
+            if not self._groups[source]:
+                del self._groups[source]
+
+    def oldest_of_largest_source(self) -> PlainStream:
+        largest = max(self._groups.values(), key=len)
+        return next(iter(largest))
+
+
+class HalfOpenConnections:
+    """A port's connections whose handshake hasn't finished. The source that has the most loses its oldest first."""
+
+    def __init__(self, limit: int) -> None:
+        """`limit` spares the connections whose hello is queued, because their delay is the server's."""
+        self.evicted = 0
+        self._limit = limit
+        self._scopes: dict[PlainStream, trio.CancelScope] = {}
+        self._all = _BySource()
+        self._limited = _BySource()
+
+    def __len__(self) -> int:
+        return len(self._scopes)
+
+    def add(self, plain: PlainStream, scope: trio.CancelScope) -> None:
+        """Adds a connection that `scope` can close, or moves it to the source that its `peer_address` names now."""
+        if scope.cancel_called:
+            return
+        self._limited.discard(plain)
+        if len(self._limited) >= self._limit:
+            self._evict(self._limited)
+        self._scopes[plain] = scope
+        self._all.add(plain)
+        self._limited.add(plain)
+
+    def note_queued(self, plain: PlainStream) -> None:
+        """Exempts a connection from the limit until it is added again."""
+        self._limited.discard(plain)
+
+    def discard(self, plain: PlainStream) -> None:
+        self._scopes.pop(plain, None)
+        self._all.discard(plain)
+        self._limited.discard(plain)
 
     def evict(self) -> None:
-        """Cancels the oldest connection of the source that has the most."""
-        plain, scope = next(iter(max(self._by_source.values(), key=len).items()))
+        """Closes one connection, whether its hello is queued or not."""
+        self._evict(self._all)
+
+    def _evict(self, among: _BySource) -> None:
+        plain = among.oldest_of_largest_source()
+        self._scopes[plain].cancel()
         self.discard(plain)
-        scope.cancel()
+        self.evicted += 1
 
 
 class HandshakeScheduler:
@@ -135,7 +180,8 @@ class StepQueue:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: dict[str, OrderedDict[trio.lowlevel.Task, Step]] = {}
+        self._waiting: dict[str, OrderedDict[trio.lowlevel.Task, tuple[Step, float]]] = {}
+        """Each source's steps, with the time at which they become a backlog."""
         self._used: dict[str, float] = {}  # Only `run_next` touches this and `_level`.
         self._level = 0.0
         self._runner = trio.lowlevel.ParkingLot()
@@ -148,7 +194,7 @@ class StepQueue:
         task = trio.lowlevel.current_task()
         with self._lock:
             steps = self._waiting.setdefault(source, OrderedDict())
-            steps[task] = step
+            steps[task] = step, inf if has_begun else monotonic() + BACKLOG_SECONDS
             steps.move_to_end(task, last=not has_begun)
         if self._runner:
             self._runner.unpark()
@@ -172,7 +218,10 @@ class StepQueue:
             if not self._waiting:
                 return None
             source = min(self._waiting, key=self._start_of)
-            task, step = next(iter(self._waiting[source].items()))
+            steps = self._waiting[source]
+            task, (step, backlog_at) = next(iter(steps.items()))
+            if monotonic() > backlog_at:
+                task, (step, _) = next(reversed(steps.items()))
             self._take(source, task)
         began = thread_time()
         result = outcome.capture(step)

@@ -224,9 +224,7 @@ class _Port:
         self._prepare = prepare
         self._needs_current_certificate = needs_current_certificate
         self._until = until or trio.sleep_forever
-        self._half_open = HalfOpenConnections()
-        self._queued = HalfOpenConnections()
-        """The connections whose hello waits for its turn. The delay is the server's, so `half_open_max` spares them."""
+        self._half_open = HalfOpenConnections(limits.half_open_max)
         self._scheduler = HandshakeScheduler()
 
     async def run(
@@ -303,7 +301,9 @@ class _Port:
 
     async def _shake_in_time(self, plain: PlainStream) -> PlainStream | TlsStream | None:
         """Runs the handshake and returns the stream, or None if the client was too slow, evicted or rejected."""
-        self._make_room()
+        is_nearly_full = self._limits.connections_max - self.statistics.connections < HALF_OPEN_WHEN_FULL
+        if is_nearly_full and len(self._half_open) >= HALF_OPEN_WHEN_FULL:
+            self._half_open.evict()
         stream: PlainStream | TlsStream | None = None
         with trio.move_on_after(self._limits.handshake_seconds) as scope:
             self._half_open.add(plain, scope)
@@ -317,25 +317,13 @@ class _Port:
                 pass
             finally:
                 self._half_open.discard(plain)
-                self._queued.discard(plain)
                 self._count_half_open()
         if stream is None:
             self.statistics.handshakes_failed += 1
         return stream
 
-    def _make_room(self) -> None:
-        """Evicts a connection if there are too many in a handshake for one more."""
-        crowded = self._half_open
-        is_nearly_full = self._limits.connections_max - self.statistics.connections < HALF_OPEN_WHEN_FULL
-        if is_nearly_full and len(self._half_open) + len(self._queued) >= HALF_OPEN_WHEN_FULL:
-            crowded = max(self._half_open, self._queued, key=len)
-        elif len(self._half_open) < self._limits.half_open_max:
-            return
-        self.statistics.evicted += 1
-        crowded.evict()
-
     def _count_half_open(self) -> None:
-        self.statistics.half_open = len(self._half_open) + len(self._queued)
+        self.statistics.half_open, self.statistics.evicted = len(self._half_open), self._half_open.evicted
 
     async def _shake(self, tls: ServerContexts, plain: PlainStream, scope: trio.CancelScope) -> TlsStream:
         hello = await plain.receive_some(SOCKET_READ_BYTES)
@@ -349,14 +337,10 @@ class _Port:
             number, is_small = next(steps), stream.unprocessed_bytes <= SHORT_STEP_BYTES_MAX
             is_short = is_small and (number <= short_steps or stream.awaits_only_finished())
             queue = self._scheduler.short if is_short else self._scheduler.long
-            if number > 1 or not is_small or scope.cancel_called:
+            if number > 1 or not is_small:
                 return await queue.call(source, step, has_begun=number > 1)
-            self._half_open.discard(plain)
-            self._queued.add(plain, scope)
+            self._half_open.note_queued(plain)
             is_done = await queue.call(source, step)
-            self._queued.discard(plain)
-            if len(self._half_open) >= self._limits.half_open_max:
-                self._make_room()
             self._half_open.add(plain, scope)
             scope.relative_deadline = self._limits.handshake_seconds  # Or a long queue would let no handshake finish.
             return is_done

@@ -3,13 +3,20 @@
 import threading
 from collections import Counter
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
 from keycluster.node.system import handshakes
-from keycluster.node.system.handshakes import LOOP_SHARE, TURN_SECONDS, HandshakeScheduler, source_of
+from keycluster.node.system.handshakes import (
+    LOOP_SHARE,
+    TURN_SECONDS,
+    HalfOpenConnections,
+    HandshakeScheduler,
+    source_of,
+)
 from keycluster.node.system.ready_sockets import Traffic
 from tests.support.node.api.turn_meter import TurnMeter
 
@@ -71,6 +78,34 @@ async def test_a_handshake_that_has_begun_goes_first(port, nursery):
     await wait_all_tasks_blocked()
     await port.finish()
     assert port.order == ["begun", "a", "a", "a"]
+
+
+async def test_the_newest_step_of_a_backlog_goes_first(port, nursery, monkeypatch):
+    monkeypatch.setattr(handshakes, "monotonic", port.meter.now)
+    for name in ("first", "second", "third", "fourth"):
+        nursery.start_soon(port.scheduler.short.call, "a", partial(port.step, name, 2 * handshakes.BACKLOG_SECONDS))
+        await wait_all_tasks_blocked()
+    await port.queue("b", 0, 1)
+    await port.finish()
+    await wait_all_tasks_blocked()
+    assert port.order == ["first", "b", "fourth", "third", "second"]
+
+
+async def test_queued_hellos_neither_lift_the_limit_nor_hide_the_largest_source():
+    half_open, scopes = HalfOpenConnections(3), {}
+
+    def add(address):
+        plain = Mock(peer_address=address)
+        half_open.add(plain, scopes.setdefault(address, trio.CancelScope()))
+        return plain
+
+    for number in range(10):
+        half_open.note_queued(add(f"10.0.1.{number}:1"))
+    for number in range(4):
+        add(f"10.0.0.1:{number}")
+    half_open.evict()
+    assert [address for address, scope in scopes.items() if scope.cancel_called] == ["10.0.0.1:0", "10.0.0.1:1"]
+    assert (len(half_open), half_open.evicted) == (12, 2)
 
 
 async def test_an_idle_source_saves_up_no_time(port):
