@@ -17,7 +17,15 @@ import trio
 from obstore.exceptions import AlreadyExistsError
 
 from keycluster.cluster.environment import NO_METADATA, Bucket, ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken
-from keycluster.node.system.s3_client import REQUEST_S_MAX, RequestRefused, ask, open_store, reason_of, run_in_thread
+from keycluster.node.system.s3_client import (
+    CLOSED_TEXT,
+    REQUEST_S_MAX,
+    RequestRefused,
+    ask,
+    open_store,
+    reason_of,
+    run_in_thread,
+)
 
 THREADS_MAX: Final = 4
 """The limit on concurrent S3 requests. It is separate from the limit on disk threads, since a hung request holds its
@@ -90,7 +98,7 @@ class S3Bucket:
 
     def _has_probe(self) -> bool:
         try:
-            ask(partial(obstore.get, self._store, PROBE_NAME))
+            self._ask(obstore.get, PROBE_NAME)
         except FileNotFoundError as error:
             if reason_of(error) == "NoSuchBucket":
                 raise ObjectStoreFailed(reason_of(error)) from None
@@ -134,22 +142,38 @@ class S3Bucket:
         options: dict[str, Any] = {"mode": mode or self._mode, "attributes": attributes}
         try:
             # A multipart upload would need more permissions.
-            ask(partial(obstore.put, self._store, name, content, use_multipart=False, **options))
+            self._ask(obstore.put, name, content, use_multipart=False, **options)
         except RequestRefused as refusal:
             raise _naming_permission(refusal, "s3:PutObject") from None
         except AlreadyExistsError:
-            # MinIO closes the connection after this response without announcing it, which would fail the next request.
-            with suppress(ObjectStoreUnfit):
-                self._store = self._open()
+            self._reconnect()  # MinIO closes the connection after this response, without announcing it.
             return False
         except FileNotFoundError as error:  # There is no such bucket.
             raise ObjectStoreFailed(reason_of(error)) from None
         return True
 
+    def _ask(self, request: Callable[..., Any], *arguments: object, **options: object) -> Any:
+        """Runs an `obstore` call, and repeats it once if the store closes the connection. Raises as `ask` does.
+
+        A store may close a kept connection at any moment, also just as a request is sent. That is no outage.
+        """
+        try:
+            return ask(partial(request, self._store, *arguments, **options))
+        except ObjectStoreFailed as failure:
+            if str(failure) != CLOSED_TEXT:
+                raise
+        self._reconnect()
+        return ask(partial(request, self._store, *arguments, **options))
+
+    def _reconnect(self) -> None:
+        """Replaces the client, and with it all kept connections."""
+        with suppress(ObjectStoreUnfit):
+            self._store = self._open()
+
     def _holds(self, name: str, content: bytes, metadata: Mapping[str, str]) -> bool:
         """Whether an identical object exists under `name`. Raises `ObjectTaken` if a different one does."""
         try:
-            found = ask(partial(obstore.get, self._store, name))
+            found = self._ask(obstore.get, name)
         except FileNotFoundError:
             return False
         except RequestRefused as refusal:
@@ -166,7 +190,7 @@ class S3Bucket:
         """Whether the credentials allow reading, tested on the probe object, which is known to exist."""
         if not self._may_read:
             with suppress(RequestRefused, FileNotFoundError):
-                ask(ask(partial(obstore.get, self._store, PROBE_NAME)).bytes)
+                ask(self._ask(obstore.get, PROBE_NAME).bytes)
                 self._may_read = True
         return self._may_read
 

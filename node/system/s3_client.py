@@ -26,6 +26,8 @@ CONNECT_S_MAX: Final = 10.0
 REQUEST_S_MAX: Final = 50.0
 """The timeout for a whole request and its response, so that a store that trickles bytes fails like one that hangs."""
 
+CLOSED_TEXT: Final = "the store closed the connection without a response"
+
 _CODE = re.compile(r"<Code>(\w{1,100})</Code>")
 _DELETE_CODE = re.compile(r'(?s)\bDeleteFailed \{.*\bcode: "(\w{1,100})"')
 """DeleteObjects reports an object's error in a response with status 200."""
@@ -49,7 +51,7 @@ _CAUSES = tuple(
         (r"\bkind: Connect\b", "no connection"),
         (r"\bBareRedirect\b", "the bucket is in another region than AWS_REGION says"),
         (r"\bParse\(\s*Version", "the endpoint doesn't speak plain HTTP; it may need https://"),
-        (r"\b(?:IncompleteMessage|ConnectionReset|BrokenPipe)\b", "the store closed the connection without a response"),
+        (r"\b(?:IncompleteMessage|ConnectionReset|BrokenPipe)\b", CLOSED_TEXT),
     )
 )
 """Patterns for the debug text of `obstore`'s errors, which have no structured form. The first match wins."""

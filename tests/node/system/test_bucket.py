@@ -168,7 +168,7 @@ def test_other_causes_are_found_in_the_text(source: str, reason: str) -> None:
     ],
 )
 async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
-    """Each call terminates without a retry, and its error doesn't quote the server's response."""
+    """Each call terminates, and its error doesn't quote the server's response. Only a closed connection is retried."""
     with misbehaving(does) as (address, state):
         began = time.monotonic()
         with pytest.raises(ObjectStoreFailed) as failed:
@@ -176,7 +176,16 @@ async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
         assert str(failed.value) == reason
         assert failed.value.__cause__ is None
         assert time.monotonic() - began < 1.2
-        assert len(state.requests) == 1
+        assert len(state.requests) == (2 if does == "closes" else 1)
+
+
+async def test_a_connection_that_is_closed_once_fails_nothing() -> None:
+    with misbehaving() as (address, state):
+        bucket = bucket_at(address)
+        await bucket.probe()
+        state.does = "closes once"
+        await bucket.create(NAME, b"content")
+        assert (state.does, f"/trail/kms/audit/{NAME}" in state.objects) == ("", True)
 
 
 async def test_server_that_is_away_is_named() -> None:

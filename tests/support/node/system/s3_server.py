@@ -115,6 +115,9 @@ class Misbehaving(BaseHTTPRequestHandler):
             self.close_connection = True
         elif self.does == "closes":
             self.close_connection = True
+        elif self.does == "closes once":
+            type(self).does, self.close_connection = "", True
+            return True
         elif self.does == "without ETag":
             self.send_response(200)
             self.send_header("Content-Length", "0")
