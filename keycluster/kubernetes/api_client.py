@@ -71,6 +71,7 @@ class KubernetesApi:
 
     def _request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         tls = ssl.create_default_context(cafile=self._credentials / "ca.crt")
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 sets it, and some clusters' own CAs fail it.
         headers = {"Authorization": f"Bearer {self._credential('token')}", "Content-Type": "application/json"}
         connection = http.client.HTTPSConnection(self._host, self._port, timeout=REQUEST_S_MAX, context=tls)
         try:
