@@ -37,7 +37,7 @@ test-compiled: $(INSTALLED)
 
 # Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
 test-integrations: $(INSTALLED) programs
-	$(BIN)/python -m pytest tests/integrations
+	$(PYTEST) tests/integrations
 
 # Runs all tests with the numbers that the docs promise, some also compiled, and searches for every planted bug. Takes
 # over three hours on two slow cores.

@@ -1,6 +1,8 @@
 """Settings for all tests: Hypothesis's profile, the order of files, and the tests that count as slow."""
 
 import gc
+import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if directory(item) in END_TO_END and item.get_closest_marker("smoke") is None:
             item.add_marker("slow")
     items.sort(key=lambda item: LONG.index(directory(item)) if directory(item) in LONG else len(LONG))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _own_umask() -> Iterator[None]:
+    """Keeps the private umask of a node that runs in this process from reaching later test files."""
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
 
 
 @pytest.fixture(autouse=True, scope="module")
