@@ -25,6 +25,7 @@ from keycluster.client.endpoints import Credentials
 from keycluster.cluster.dialling.proxy import Proxy
 from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.dialling.trio_resolver import use_resolver
+from keycluster.cluster.dialling.trust import trusting
 from keycluster.console.forms import Fields
 from keycluster.console.security import tokens_match
 from keycluster.console.settings import OidcSettings, RegionAddress, is_protected
@@ -88,7 +89,7 @@ class OidcClient:
     def __init__(self, settings: OidcSettings, console_url: str) -> None:
         self._settings = settings
         self._redirect_uri = console_url + CALLBACK_PATH
-        self._tls = ssl.create_default_context(cafile=settings.ca_file)
+        self._tls = trusting(file=settings.ca_file)
         self._key = secrets.token_bytes()
         self._discovered: tuple[_Provider, float] | None = None
 
@@ -204,7 +205,7 @@ async def _assume_role(region: RegionAddress, *, role: str, token: str, session_
 
 def _node_trust(region: RegionAddress) -> ssl.SSLContext:
     """Trusts the CAs of the region, its public address and the system: an AWS endpoint may use any of them."""
-    context = ssl.create_default_context()
+    context = trusting()
     context.load_verify_locations(region.ca_file, cadata=region.ca_certificates or None)
     return context
 

@@ -3,12 +3,12 @@
 import base64
 import http.client
 import json
-import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
 
+from keycluster.cluster.dialling.trust import trusting
 from keycluster.kubernetes.errors import SetupError
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -70,8 +70,7 @@ class KubernetesApi:
         return (self._credentials / name).read_text().strip()  # Read each time: the kubelet replaces the token.
 
     def _request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
-        tls = ssl.create_default_context(cafile=self._credentials / "ca.crt")
-        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 sets it, and some clusters' own CAs fail it.
+        tls = trusting(file=self._credentials / "ca.crt")
         headers = {"Authorization": f"Bearer {self._credential('token')}", "Content-Type": "application/json"}
         connection = http.client.HTTPSConnection(self._host, self._port, timeout=REQUEST_S_MAX, context=tls)
         try:

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
+from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import Renewable, TlsIdentity, Trusted, each_of, present
 from keycluster.node.system.client_hello import groups_in, is_cheap, should_use_p256, system_groups
 from keycluster.node.system.descriptors import open_memory_file
@@ -84,14 +85,7 @@ class ServerContexts:
 @lru_cache(maxsize=64)
 def https_context(ca_certificates: tuple[bytes, ...]) -> ssl.SSLContext:
     """Builds a client's TLS context for other people's servers. Loading the operating system's CAs is slow."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An operator may trust just an intermediate CA.
-    if ca_certificates:
-        context.load_verify_locations(cadata=b"".join(ca_certificates))
-    else:
-        context.load_default_certs()
-    return context
+    return trusting(certificates=b"".join(ca_certificates))
 
 
 def client_context(ca: Trusted | None) -> ssl.SSLContext:

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import trio
 
 from keycluster import Endpoints
+from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.wire.nodes import PublicAddress
 from keycluster.health.region import AddressTest
 
@@ -99,8 +100,11 @@ def _cause(error: Exception) -> str:
 
 def _trust(address: PublicAddress, region: Endpoints) -> ssl.SSLContext:
     if address.ca_certificates:
-        return ssl.create_default_context(cadata=address.ca_certificates)
-    return ssl.create_default_context(cafile=None if address.uses_system_cas else region.ca_file)
+        context = trusting(certificates=address.ca_certificates)
+    else:
+        context = trusting(file=None if address.uses_system_cas else region.ca_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_PARTIAL_CHAIN  # The AWS CLI and boto3 need the root CA.
+    return context
 
 
 def _failure(status: int, body: bytes) -> str | None:
