@@ -1,7 +1,6 @@
 """`keycluster dev` links its regions, and operators manage links with `keycluster region link`."""
 
 import json
-import os
 import subprocess
 from urllib.request import urlopen
 
@@ -53,14 +52,9 @@ def test_operators_replace_a_link_and_dev_links_a_third_region(tmp_path):
 
 @pytest.mark.skipif(not FULL, reason="runs release 0.2.0: KEYCLUSTER_TESTS=full")
 def test_peer_of_release_0_2_0_gets_one_clear_line(tmp_path):
-    variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}  # Not this checkout's code.
     old = tmp_path / "old"
     command = [released_python("0.2.0"), "-m", "keycluster", "dev", "--dir", old, "--nodes", "1", "--regions", WEST]
-    with (
-        subprocess.Popen(
-            [*command, "--port-base", str(free_port(REGION_PORTS))], cwd=tmp_path, env=variables
-        ) as process,
-    ):
+    with subprocess.Popen([*command, "--port-base", str(free_port(REGION_PORTS))]) as process:
         try:
             with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST}", "--nodes", "1") as dev:
                 wait_for((old / "endpoints.json").exists)

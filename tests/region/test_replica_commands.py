@@ -76,8 +76,6 @@ def pair(request, tmp_path, capfd, monkeypatch):
             dev = stack.enter_context(dev_region(folder, *options))
         else:
             dev, program = DevRegion(folder), (released_python(release), "-m", "keycluster")
-            monkeypatch.delenv("PYTHONPATH", raising=False)  # Not this checkout's code.
-            monkeypatch.chdir(tmp_path)
             options += ("--dir", folder, "--port-base", str(free_port(2 * REGION_PORTS)))
             stack.callback(ServerProcess("dev", *options, log=tmp_path / "dev.log", program=program).stop)
             wait_for(dev.dev_endpoints_file.exists)

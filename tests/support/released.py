@@ -22,7 +22,16 @@ def released_python(release: str) -> Path:
         if not finished.exists():
             _install(COMMITS[release], folder / "source", python)
             finished.touch()
+        _import_at_start(folder / "source", python)
     return python
+
+
+def _import_at_start(source: Path, python: Path) -> None:
+    """Has the interpreter import the release before it can find a checkout in its working directory or PYTHONPATH."""
+    [packages] = python.parent.parent.glob("lib/python*/site-packages")
+    hook, line = packages / "release.pth", f"import sys; sys.path.insert(0, {str(source)!r}); import keycluster\n"
+    if not hook.exists() or hook.read_text() != line:
+        hook.write_text(line)
 
 
 def unpack(commit: str, folder: Path) -> None:

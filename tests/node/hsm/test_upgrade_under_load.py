@@ -121,7 +121,6 @@ def link_versions(cluster: MixedCluster) -> list[int]:
 @pytest.mark.timeout(900)
 def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(tmp_path: Path, monkeypatch) -> None:
     old = released_python("0.3.0")
-    monkeypatch.delenv("PYTHONPATH", raising=False)  # The old interpreter must not find this checkout's code.
     monkeypatch.chdir(tmp_path)
     (tmp_path / "password").write_text(PASSWORD)
     with ExitStack() as stack:

@@ -338,9 +338,9 @@ def _joining_config(name: str, az: str, role: str, folder: Path, ports: Ports) -
 
 
 @contextmanager
-def dev_region(folder: Path, *options: str) -> Iterator[DevRegion]:
+def dev_region(folder: Path, *options: str, python: Path | str = sys.executable) -> Iterator[DevRegion]:
     """Yields a running region, and always stops it on exit."""
-    region = DevRegion(folder, *options)
+    region = DevRegion(folder, *options, python=python)
     try:
         yield region.start()
     finally:

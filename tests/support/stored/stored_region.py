@@ -233,7 +233,7 @@ class StoredRegion:
                 text=True,
                 timeout=COMMAND_S_MAX,
                 check=False,
-                cwd=self.folder,  # Python imports from its working directory first, which must not be a checkout.
+                cwd=self.folder,
             )
         assert done.returncode == 0, done.stderr or done.stdout
         return done.stdout

@@ -48,9 +48,8 @@ def find(template):
 
 @pytest.mark.skipif(not FULL, reason="installs a release: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(900)
-def test_new_rules_cover_old_keys_and_clients_and_new_kinds_wait_for_all_members(tmp_path: Path, monkeypatch) -> None:
+def test_new_rules_cover_old_keys_and_clients_and_new_kinds_wait_for_all_members(tmp_path: Path) -> None:
     old = released_python("0.3.0")
-    monkeypatch.delenv("PYTHONPATH", raising=False)
     (tmp_path / "password").write_text(PASSWORD)
 
     def library(python, script):
