@@ -78,6 +78,11 @@ def native_unit(operation: str, key_id: str, *, requests: int = 1) -> bytes:
         if operation == "Encrypt"
         else GenerateDataKeyRequest(key_id=key_id, key_spec="AES_256")
     )
+    return native_frame(operation, request, requests=requests)
+
+
+def native_frame(operation: str, request: msgspec.Struct, *, requests: int = 1) -> bytes:
+    """Returns a frame that repeats any operation's request."""
     return encode_requests(
         [Request(number, operation, DEADLINE_MS, None, request) for number in range(1, requests + 1)]
     )
