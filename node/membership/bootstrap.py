@@ -25,7 +25,7 @@ from keycluster.cluster.schema.region.members import MemberRole, NewMember
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, LogIndex, Term, WallTime
-from keycluster.cluster.versions import FIRST
+from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.node.config import ConfigError, NodeConfig, node_hosts
 from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key, seal_access_key
@@ -63,7 +63,7 @@ def found_region(
     access_key: AccessKeySecret | None,
     environment: Environment,
     recovery: NewRecoveryKey | None = None,
-    version: int = FIRST,
+    version: int | None = None,
     first_commands: Callable[[Keyring], Sequence[CommandBody]] = lambda _: (),
 ) -> FoundedRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
@@ -71,8 +71,9 @@ def found_region(
     The recovery key's shares are handed out last, and if that fails the region is not founded. So there are never
     shares without a region, or a region whose shares nobody holds.
 
-    The region starts in `version`, or in a later one if the recovery key needs that. `first_commands` returns commands
-    that the operator's account runs before the region serves.
+    The region starts in `version`, or in a later one if the recovery key needs that. By default it is the newest that
+    `hold_version` allows, so that no request meets an older version's rules. `first_commands` returns commands that the
+    operator's account runs before the region serves.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError` or `OSError`.
@@ -81,6 +82,7 @@ def found_region(
         raise ConfigError("role: a region's first node must be a voter")
     access_key = access_key or generate_access_key(environment.entropy)
     check_access_key(account, access_key)
+    version = version or config.hold_version or KNOWN.newest
     if recovery is not None:
         version = max(version, SetRecoveryKey.since)
     with new_data_folder(config.data, environment.disk, keep_pending=False):

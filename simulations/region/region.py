@@ -288,7 +288,10 @@ class SimRegion:
         """Creates the region on its first node, and waits until that node serves."""
         node = self.add_machine(name, az=az, role=MemberRole.VOTER)
         environment = node.environment("founding")
-        founded = found_region(node.config, account=ACCOUNT, access_key=ACCESS_KEY, environment=environment)
+        # In the first version, because a node may start with an older release.
+        founded = found_region(
+            node.config, account=ACCOUNT, access_key=ACCESS_KEY, environment=environment, version=FIRST
+        )
         self.client_ca = founded.client_ca
         node.start()
         await self.until(lambda: self.serving() == [node])

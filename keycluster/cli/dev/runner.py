@@ -317,7 +317,6 @@ class Dev:
                     account=account,
                     access_key=self._settings.access_key,
                     environment=self._environment,
-                    version=KNOWN.newest,
                     first_commands=partial(first_commands, self._seed, account, self._environment.entropy),
                 )
             secrets = open_secrets(

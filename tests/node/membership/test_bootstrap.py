@@ -2,12 +2,14 @@
 
 import stat
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
 from keycluster.cluster.environment import Environment
@@ -16,9 +18,11 @@ from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.region.members import MemberRole, MemberState, load_member
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.rotation import load_authority, load_wrap
+from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import AccountId, NodeId
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import ConfigError
-from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, is_unfinished, lock_data
+from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, is_unfinished, lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import public_key_of, public_key_of_private
 from keycluster.node.membership.bootstrap import found_region
@@ -115,6 +119,22 @@ def test_everything_is_private(region: RegionOnDisk, tmp_path: Path) -> None:
     for path in [*region.config.data.rglob("*"), *(tmp_path / "seals").rglob("*")]:
         expected = 0o700 if path.is_dir() else 0o600
         assert stat.S_IMODE(path.stat().st_mode) == expected, path
+
+
+@pytest.mark.parametrize(("held", "version"), [(None, KNOWN.newest), (3, 3)])
+@pytest.mark.parametrize("by_command", [False, True])
+def test_a_region_is_in_its_version_before_it_first_serves(tmp_path, environment, held, version, by_command) -> None:
+    config = replace(node_config(tmp_path, "n1"), hold_version=held)
+    if by_command:
+        init_region(config, account=ACCOUNT, endpoints=tmp_path / "endpoints.json", environment=environment)
+    else:
+        found_region(config, account=ACCOUNT, access_key=None, environment=environment)
+    secrets = secrets_on_disk(config, environment)
+    stores = open_stores(config, secrets, environment=environment)
+    with closing(stores.log) as log, closing(stores.state) as state:
+        state.apply(log.entries(log.first_index, log.last_index + 1, 1 << 20), apply_entry)
+        state.refresh()
+        assert (load_region(state.view).version, secrets.version) == (version, version)
 
 
 def test_given_access_key_is_used(tmp_path: Path, environment: Environment) -> None:

@@ -48,7 +48,7 @@ def backup(old: Path) -> OpenedBackup:
     folder = old
     config, handed_out = node_config(folder, "n1"), []
     recovery = NewRecoveryKey(KEY.for_nodes, lambda: handed_out.append(holds_node(config.data, ENVIRONMENT.disk)))
-    found_region(config, account=ACCOUNT, access_key=None, environment=ENVIRONMENT, recovery=recovery)
+    found_region(config, account=ACCOUNT, access_key=None, environment=ENVIRONMENT, recovery=recovery, version=1)
     assert handed_out == [False]  # Shares are out before the region counts as founded.
     secrets = secrets_on_disk(config, ENVIRONMENT)
     stores = open_stores(config, secrets, environment=ENVIRONMENT)

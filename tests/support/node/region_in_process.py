@@ -27,7 +27,7 @@ from keycluster.cluster.schema.records import decode_record
 from keycluster.cluster.schema.region.members import BeginRemoveMember, JoinTokenRecord, MemberRole
 from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
-from keycluster.cluster.versions import Versions
+from keycluster.cluster.versions import FIRST, Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.config import (
@@ -119,7 +119,9 @@ class RegionInProcess:
     async def found(self, name: str, *, az: str = "a") -> None:
         config = self._config(name, az, MemberRole.VOTER)
         await trio.to_thread.run_sync(
-            lambda: found_region(config, account=ACCOUNT, access_key=ACCESS_KEY, environment=real_environment())
+            lambda: found_region(
+                config, account=ACCOUNT, access_key=ACCESS_KEY, environment=real_environment(), version=FIRST
+            )
         )
         await self.start(name)
         await self.until(self.node(name).member.consensus.may_serve)
