@@ -17,7 +17,7 @@ Item = TypeVar("Item")
 CONCURRENT_MIN: Final = 5
 """With fewer concurrent commands there is little to share, and none is delayed."""
 DELAY_S_PER_COMMAND: Final = 0.001
-DELAY_S_MAX: Final = 0.010
+DELAY_S_MAX: Final = 0.020
 
 
 class CommitDelay(Generic[Item]):
