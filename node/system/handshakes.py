@@ -29,8 +29,8 @@ LOOP_SHARE: Final = 0.1
 connection, serving its first request and closing it take about three times as much again."""
 BURST_SECONDS: Final = 0.002
 """The CPU time that steps may take beyond their share, so that a single handshake never waits."""
-IN_USE_SECONDS: Final = 0.1
-"""Established connections count as in use for this long after a read. That covers the response to it."""
+IN_USE_SECONDS: Final = 1.0
+"""Established connections count as in use for this long after a read, so that a light load is protected too."""
 BACKLOG_SECONDS: Final = 1.0
 """Once a source's oldest step has waited this long, its newest goes first. Under a lasting overload, the clients of the
 oldest would all have given up by their turn."""

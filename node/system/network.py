@@ -55,6 +55,10 @@ PEER_UNANSWERED_SECONDS = 2
 
 LISTEN_BACKLOG = 1024
 
+ACCEPTS_AT_ONCE = 8
+"""The most connections accepted in one turn of the event loop. They then pass each stage together, which keeps its code
+in the CPU's caches."""
+
 HALF_OPEN_WHEN_FULL = 64
 """The limit on half-open connections while a port has fewer than this many free slots."""
 
@@ -256,16 +260,16 @@ class _Port:
     async def _accept(self, listener: socket.socket | Inlet, ready: ReadySockets, nursery: trio.Nursery) -> None:
         while True:
             await trio.lowlevel.wait_readable(listener)
-            try:
-                accepted, _ = listener.accept()
-            except EOFError:
-                return
-            except OSError as error:
-                if error.errno in ACCEPT_OUT_OF_RESOURCES:
-                    await trio.sleep(ACCEPT_RETRY_SECONDS)
-                # Any other error means that the connection failed before it was accepted, which accept(2) reports.
-                continue
-            self._admit(accepted, ready, nursery)
+            for _ in range(ACCEPTS_AT_ONCE):
+                try:
+                    accepted, _ = listener.accept()
+                except EOFError:
+                    return
+                except OSError as error:
+                    if error.errno in ACCEPT_OUT_OF_RESOURCES:
+                        await trio.sleep(ACCEPT_RETRY_SECONDS)
+                    break  # Otherwise no connection is left, or one has failed before it was accepted.
+                self._admit(accepted, ready, nursery)
 
     def _admit(self, accepted: socket.socket, ready: ReadySockets, nursery: trio.Nursery) -> None:
         if self.outlets and hand_to_idlest(self.outlets, accepted, here=self.statistics.connections):
@@ -310,8 +314,10 @@ class _Port:
             self._count_half_open()
             try:
                 if self._prepare is not None:
+                    address = plain.peer_address
                     await self._prepare(plain)
-                    self._half_open.add(plain, scope)  # A PROXY header names the real source.
+                    if plain.peer_address != address:  # A PROXY header names the real source.
+                        self._half_open.add(plain, scope)
                 stream = plain if self._tls is None else await self._shake(self._tls, plain, scope)
             except (ssl.SSLError, trio.BrokenResourceError, CertificateRefused):
                 pass
@@ -335,8 +341,9 @@ class _Port:
 
         async def run(step: Step) -> bool:
             number, is_small = next(steps), stream.unprocessed_bytes <= SHORT_STEP_BYTES_MAX
-            is_short = is_small and (number <= short_steps or stream.awaits_only_finished())
-            queue = self._scheduler.short if is_short else self._scheduler.long
+            if is_small and stream.awaits_only_finished():
+                return step()  # It costs no more than reading a request.
+            queue = self._scheduler.short if is_small and number <= short_steps else self._scheduler.long
             if number > 1 or not is_small:
                 return await queue.call(source, step, has_begun=number > 1)
             self._half_open.note_queued(plain)

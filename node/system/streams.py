@@ -7,8 +7,8 @@ These streams follow four rules:
 
 - One task may receive while another one sends. A second receiver or sender gets `trio.BusyResourceError`.
 - `receive_some` yields to other tasks before each read from the socket, and reads at most 64 KiB. So a client that
-  floods the node can't keep the event loop busy. Bytes that are already buffered, or that `peek` has just waited for,
-  are returned without yielding again.
+  floods the node can't keep the event loop busy. Only an accepted connection's first bytes, and those that are
+  buffered or that `peek` has just seen, are returned without yielding.
 - `receive_each` does the same, but in the port's task (`ready_sockets.py`). Its caller is woken only if bytes arrive
   while the receiver is busy.
 - `send_all` waits only if the socket's buffer is full. If it is cancelled, the stream is broken, because half a record
@@ -47,7 +47,7 @@ _Take = Callable[[bytes], bool | None]
 class PlainStream:
     """A stream over a connected socket. It owns the socket: `aclose` or `close` closes it."""
 
-    __slots__ = ("_broken", "_closed", "_peeked", "_port", "_reader", "_reads", "_sending", "_socket", "peer_address")
+    __slots__ = ("_broken", "_closed", "_may_read", "_port", "_reader", "_reads", "_sending", "_socket", "peer_address")
 
     peer_public_key: bytes | None = None
     peer_certificate: bytes | None = None
@@ -67,7 +67,8 @@ class PlainStream:
         self._sending = False
         self._broken = False
         self._closed = False
-        self._peeked = False
+        self._may_read = port is not None
+        """Whether to try the next read without waiting. A new client's first bytes have usually arrived already."""
         self.peer_address = _peer_address(connected)
 
     async def receive_some(self, count_max: int) -> bytes:
@@ -76,15 +77,15 @@ class PlainStream:
     async def peek(self, count_max: int) -> bytes:
         """Like `receive_some`, but leaves the bytes to be received again."""
         content = await self._receive(count_max, socket.MSG_PEEK)
-        self._peeked = True
+        self._may_read = True
         return content
 
     async def _receive(self, count_max: int, flags: int) -> bytes:
         while not self._closed:
             # Waiting first avoids a read that nearly always finds nothing, and lets other tasks run.
-            if not self._peeked:
+            if not self._may_read:
                 await trio.lowlevel.wait_readable(self._socket)
-            self._peeked = False
+            self._may_read = False
             try:
                 return self._socket.recv(min(count_max, SOCKET_READ_BYTES), flags)
             except BlockingIOError:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
+from math import inf
 from typing import Final
 
 import httptools
@@ -108,18 +109,22 @@ def send_for(load: HttpLoad, seconds: float) -> int:
     return _run(load, lambda: time.perf_counter() < end)[0]
 
 
-def latencies_for(load: HttpLoad, seconds: float, connected: Callable[[], None]) -> list[float]:
+def latencies_for(load: HttpLoad, seconds: float, connected: Callable[[], None], *, lead_s: float) -> list[float]:
     """Like `send_for` for a load of one connection, but returns the seconds that each request took.
 
-    `connected` is called after a first request, which includes the handshake and isn't measured.
+    `connected` is called after a first request. Those that start in the next `lead_s` aren't measured either.
     """
     times: list[float] = []
+    begins = inf
 
     def responded() -> bool:
-        if not times:
+        nonlocal begins
+        if begins == inf:
             connected()
-        times.append(time.perf_counter())
-        return len(times) == 1 or times[-1] < times[0] + seconds
+            begins = time.perf_counter() + lead_s
+        if (now := time.perf_counter()) >= begins:
+            times.append(now)
+        return len(times) < 2 or now < begins + seconds
 
     _run(load, responded)
     return [end - start for start, end in pairwise(times)]

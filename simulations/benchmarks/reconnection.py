@@ -1,7 +1,6 @@
 """Measures the latency on a kept connection while many other clients open a TLS connection for every request."""
 
 import multiprocessing
-import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import contextmanager
@@ -44,10 +43,10 @@ def p99_ms(server: Server, request: bytes, load: Reconnection, seconds: float, c
 
     def start_others() -> None:
         others.append(clients.submit(_reconnect, server.address, request, load.group, seconds + LEAD_S))
-        time.sleep(LEAD_S)
 
     with server.named_in_errors():
-        taken = latencies_for(HttpLoad(server.address, lambda: request, tls=server.tls), seconds, start_others)
+        kept = HttpLoad(server.address, lambda: request, tls=server.tls)
+        taken = latencies_for(kept, seconds, start_others, lead_s=LEAD_S)
         others[0].result()
     return sorted(taken)[len(taken) * 99 // 100] * 1_000
 

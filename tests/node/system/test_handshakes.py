@@ -11,6 +11,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from keycluster.node.system import handshakes
 from keycluster.node.system.handshakes import (
+    IN_USE_SECONDS,
     LOOP_SHARE,
     TURN_SECONDS,
     HalfOpenConnections,
@@ -128,11 +129,11 @@ async def test_a_turn_of_the_event_loop_runs_few_steps(port):
 async def test_steps_are_paced_only_beside_established_connections(port, autojump_clock):
     await port.queue("a", STEP_S, 1_000)
     assert await port.finish(beside_traffic=True) == pytest.approx(1_000 * STEP_S / LOOP_SHARE, rel=0.05)
-    await trio.sleep(1)
+    await trio.sleep(2 * IN_USE_SECONDS)
     port.traffic.reads[0] += 1
     await port.queue("a", STEP_S, 2)
     assert await port.finish() == 0, "one handshake doesn't wait"
-    await trio.sleep(1)
+    await trio.sleep(2 * IN_USE_SECONDS)
     await port.queue("a", STEP_S, 1_000)
     assert await port.finish() == 0
 
