@@ -10,6 +10,7 @@ login, and with an error after it. After this process has been suspended (`node/
 is closed silently.
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
@@ -348,8 +349,8 @@ class _Connection(ConnectionHandler):
         except FrameMalformed as reason:
             self._break_off(reason)
             return
-        if self._is_overloaded(len(requests), came):
-            self._shed(requests, came)
+        if self._caller is not None and not self._is_sending and self._is_overloaded(len(requests), came):
+            self._shed(requests, self._caller)
         else:
             self._answer_from(0, requests, asked, came)
 
@@ -357,13 +358,19 @@ class _Connection(ConnectionHandler):
         is_refused = self._server.overloads.refuses(self._line, requests, came=came, now=trio.current_time())
         return is_refused and not self._scheduler.is_delayed(self._line)  # That rate limit makes requests wait.
 
-    def _shed(self, requests: list[Request[Raw]], came: float) -> None:
-        """Refuses the requests without executing any, so that their retries are safe."""
+    def _shed(self, requests: list[Request[Raw]], caller: Caller) -> None:
+        """Refuses the requests without executing any, so that their retries are safe.
+
+        They are counted together and bypass the outbox, because that halves a refusal's cost.
+        """
         refusal = ThrottlingException(OVERLOADED_TEXT)
-        self._after_sending = self._free
-        self._send(
-            [CallResult(request.id, request.operation, self._caller, None, refusal) for request in requests], came
-        )
+        self._server.gate.count_throttled(caller, self._origin, len(requests))
+        for operation, count in Counter([request.operation for request in requests]).items():
+            self._server.counts.refuse(operation, refusal.code, count)
+        failure = Failure(refusal.code, refusal.explained, refusal.retryable)
+        replies: list[Reply[object]] = [Reply(request.id, True, failure) for request in requests]
+        self._is_sending, self._after_sending = True, self._free
+        self._write(_encode_within(replies, self._limits.frame_bytes_max), self._send_next)
 
     def _answer_from(self, first: int, requests: list[Request[Raw]], asked: RunningTime, came: float) -> None:
         answers, done = self._carry_out(first, requests, asked, came)

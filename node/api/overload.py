@@ -12,6 +12,9 @@ from typing import Final
 
 LATE_SECONDS: Final = 0.1
 """A batch of requests that has waited for longer than this in the scheduler's queue is late."""
+LATE_IN_OVERLOAD_SECONDS: Final = 0.025
+"""The same once refusals have begun. Most of a backlog waits unseen in the sockets, and drains only if each
+connection's turn comes much sooner."""
 BURST_SECONDS: Final = 1.0
 """Late batches are still executed for this long, so that neither a burst nor a pause of the machine refuses any."""
 RECOVERY_SECONDS: Final = 0.5
@@ -37,12 +40,15 @@ class Overloads:
 
     def refuses(self, account: str, requests: int, *, came: float, now: float) -> bool:
         """Whether to refuse a batch of `requests` that arrived at `came`."""
-        if now - came <= LATE_SECONDS or requests < BATCH_REQUESTS_MIN:
+        if now - came <= LATE_IN_OVERLOAD_SECONDS or requests < BATCH_REQUESTS_MIN:
             return False
         accounts = self._accounts
         while accounts and now - accounts[oldest := next(iter(accounts))].last_late > RECOVERY_SECONDS:
             del accounts[oldest]
-        overload = accounts[account] = accounts.pop(account, _Overload(now, now))
+        overload = accounts.get(account) or _Overload(now, now)
+        if now - came <= LATE_SECONDS and overload.last_late - overload.began < BURST_SECONDS:
+            return False
+        accounts[account] = accounts.pop(account, overload)
         overload.last_late = now
         is_refused = now - overload.began >= BURST_SECONDS and overload.refusals < REFUSALS_IN_A_ROW
         overload.refusals = overload.refusals + 1 if is_refused else 0

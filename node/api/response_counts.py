@@ -70,6 +70,6 @@ class ResponseCounts:
         for operation, code, count in counted.refused:
             self.refused[operation, code] += count
 
-    def refuse(self, operation: str, code: str) -> None:
-        """Counts an error response. `operation` may be any string that a client sent."""
-        self.refused[operation if operation in _KNOWN else UNKNOWN, code] += 1
+    def refuse(self, operation: str, code: str, count: int = 1) -> None:
+        """Counts error responses. `operation` may be any string that a client sent."""
+        self.refused[operation if operation in _KNOWN else UNKNOWN, code] += count

@@ -77,6 +77,12 @@ class Gate:
         self.refusals[refusal.code] += 1
         self.small.count("", origin.source, refusal.code)
 
+    def count_throttled(self, caller: Caller, origin: RequestOrigin, requests: int) -> None:
+        """Counts requests that get ThrottlingException without passing the gate. Such calls have no records."""
+        self.passed += requests
+        self.refusals[_THROTTLED] += requests
+        self.small.count(caller.account, origin.source, _THROTTLED, requests)
+
     async def record(self, event: str, caller: Caller, origin: RequestOrigin) -> None:
         """Records an event, and returns once it is on disk. Raises KMSInternalException if it can't be written."""
         if (delayed := await self.try_record(event, caller, origin)) is not None:

@@ -27,12 +27,12 @@ class RefusalCounter:
         self._trail = trail
         self._counts = Counter[tuple[str, str, str]]()
 
-    def count(self, account: str, source: str, code: str) -> None:
-        """Counts one request. `account` is empty if it is unauthenticated; `code` is empty for a successful login."""
+    def count(self, account: str, source: str, code: str, requests: int = 1) -> None:
+        """Counts requests. `account` is empty if they are unauthenticated; `code` is empty for a successful login."""
         kind = account, network_of(source), code
         if kind not in self._counts and len(self._counts) >= KINDS_MAX:
             kind = account, "", code
-        self._counts[kind] += 1
+        self._counts[kind] += requests
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Records the counts periodically until cancelled."""

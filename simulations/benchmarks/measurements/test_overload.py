@@ -24,8 +24,9 @@ CAPACITY_SECONDS = SECONDS / 6
 CLIENTS = 100
 BATCH = 16
 """The requests in one frame. `KeyClient` sends all waiting calls in one, too."""
+CLIENTS_AT_CAPACITY = 20
 FRAMES_AT_CAPACITY = 2
-"""The frames that each client keeps in flight while the capacity is measured. No request is late with so few."""
+"""While the capacity is measured, this many clients keep this many frames in flight. No request is late with so few."""
 DRAIN_S_MAX = 30
 
 
@@ -81,12 +82,13 @@ def run(node: Region, frame: bytes, seconds: float, rate: float | None) -> tuple
                     clients[sent % CLIENTS].send(due)
                     sent += 1
             elif now < began + seconds:
-                for client in clients:
+                for client in clients[:CLIENTS_AT_CAPACITY]:
                     if not client.due:
                         for _ in range(FRAMES_AT_CAPACITY):
                             client.send(now)
             for key, _ in selector.select(0.002):
                 key.data.connection.receive()
+    assert rate is not None or not results.refused
     return len(results.served) * BATCH / (results.last_response - began), results
 
 

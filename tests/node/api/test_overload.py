@@ -21,6 +21,7 @@ def tenths(start, end):
 def test_a_burst_or_a_pause_refuses_nothing():
     assert not any(refusals(Overloads(), tenths(0, 10) + tenths(16, 25)))
     assert not any(refusals(Overloads(), 100 * [30.0], waited=30))
+    assert not any(refusals(Overloads(), tenths(0, 50), waited=0.09))
 
 
 def test_a_lasting_overload_refuses_most_late_batches_of_its_own_account():
@@ -28,9 +29,9 @@ def test_a_lasting_overload_refuses_most_late_batches_of_its_own_account():
     refusals(overloads, tenths(0, 10))
     assert refusals(overloads, tenths(10, 18)) == 2 * [*REFUSALS_IN_A_ROW * [True], False]
     assert refusals(overloads, [1.8], account="other") == [False]
-    assert refusals(overloads, [1.8], waited=0.05) == [False]
+    assert refusals(overloads, [1.8], waited=0.02) == [False]
     assert refusals(overloads, [1.8], requests=BATCH_REQUESTS_MIN - 1) == [False]
-    assert refusals(overloads, [1.8]) == [True]
+    assert refusals(overloads, [1.8], waited=0.05) == [True], "the backlog has yet to drain"
     assert refusals(overloads, [2.4]) == [False], "the overload has ended"
 
 
@@ -60,3 +61,6 @@ async def test_refused_requests_are_not_executed_and_their_connections_go_on(moc
                 nursery.start_soon(call_without_a_pause, client)
     assert set(codes) == {"served", "ThrottlingException"}
     assert codes["served"] == len(executed) > codes.total() / 4
+    server = region.native_server
+    assert server.gate.refusals == {"ThrottlingException": codes["ThrottlingException"]}
+    assert server.counts.refused == {("GenerateRandom", "ThrottlingException"): codes["ThrottlingException"]}
