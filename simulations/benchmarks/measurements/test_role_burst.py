@@ -8,10 +8,12 @@ import os
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from uuid import uuid4
 
+import psutil
 import pytest
 
 from keycluster import SyncKeyClient
@@ -32,7 +34,20 @@ ISSUER_S = 1.0
 """The time that the issuer takes to serve its keys."""
 
 
-def burst(region: DevRegion, tmp_path: Path, retry_mode: str, key: str) -> tuple[int, int, float]:
+def give_cores_to(leader: str, region: DevRegion) -> None:
+    """Leaves the lower half of the cores to the leader and the probe, as if the other nodes had their own machines."""
+    cores = sorted(os.sched_getaffinity(0))
+    for node in region.nodes():
+        for thread in psutil.Process(node.pid).threads():
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(
+                    thread.id, cores[: len(cores) // 2] if node.id == leader else cores[len(cores) // 2 :]
+                )
+
+
+def burst(
+    region: DevRegion, tmp_path: Path, retry_mode: str, key: str, *, own_cores: bool = False
+) -> tuple[int, int, float]:
     """Returns the number of calls that succeeded, the number of elections, and the other account's p99."""
     other = tmp_path / "other.json"
     created = region.command(
@@ -56,6 +71,8 @@ def burst(region: DevRegion, tmp_path: Path, retry_mode: str, key: str) -> tuple
         provider = {"Federated": f"arn:aws:iam::{ACCOUNT}:oidc-provider/{server.address}"}
         trust = trust_policy(provider, "sts:AssumeRoleWithWebIdentity", **{f"{server.address}:sub": SUBJECT})
         role, status = Callers(region).make_role("pod", trust), operator.node_status()
+        if own_cores:
+            give_cores_to(status.leader, region)
         idle = start_probe(pool, other, status.leader, 2).result()
         tokens = [server.token(known if key == "known" else rotated, jti=str(uuid4())) for _ in range(PODS)]
         with ready_pods(region, role, tokens, retry_mode) as start:
@@ -82,12 +99,15 @@ def test_every_pod_gets_its_role(tmp_path: Path, retry_mode: str, key: str) -> N
 
 
 @pytest.mark.timeout(900)
-def test_other_accounts_wait_a_tenth_as_long_as_in_release_0_3(tmp_path_factory: pytest.TempPathFactory) -> None:
+@pytest.mark.parametrize("own_cores", [False, True])
+def test_other_accounts_wait_a_tenth_as_long_as_in_release_0_3(
+    tmp_path_factory: pytest.TempPathFactory, own_cores: bool
+) -> None:
     results = []
     for python in (released_python("0.3.0"), sys.executable):
         folder = tmp_path_factory.mktemp("burst")
         with dev_region(folder / "region", "--tls", python=python) as region:
-            results.append(burst(region, folder, "legacy", "known"))
+            results.append(burst(region, folder, "legacy", "known", own_cores=own_cores))
     (_, _, earlier_p99), (succeeded, elections, p99) = results
     print(f"p99 against release 0.3.0: {p99 / earlier_p99:.3f}")
     assert (succeeded, elections) == (PODS, 0)
