@@ -63,7 +63,7 @@ from keycluster.node.api.limits import (
     ServerLimits,
 )
 from keycluster.node.api.login import LoginHandshake
-from keycluster.node.api.overload import Overloads
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, Overloads
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
@@ -349,13 +349,15 @@ class _Connection(ConnectionHandler):
         except FrameMalformed as reason:
             self._break_off(reason)
             return
-        if self._caller is not None and not self._is_sending and self._is_overloaded(len(requests), came):
+        if len(requests) >= BATCH_REQUESTS_MIN and self._caller is not None and self._is_overloaded(came):
             self._shed(requests, self._caller)
         else:
             self._answer_from(0, requests, asked, came)
 
-    def _is_overloaded(self, requests: int, came: float) -> bool:
-        is_refused = self._server.overloads.refuses(self._line, requests, came=came, now=trio.current_time())
+    def _is_overloaded(self, came: float) -> bool:
+        if self._is_sending:  # `_shed` writes at once.
+            return False
+        is_refused = self._server.overloads.refuses(self._line, came=came, now=trio.current_time())
         return is_refused and not self._scheduler.is_delayed(self._line)  # That rate limit makes requests wait.
 
     def _shed(self, requests: list[Request[Raw]], caller: Caller) -> None:

@@ -38,9 +38,9 @@ class Overloads:
     def __init__(self) -> None:
         self._accounts: dict[str, _Overload] = {}  # In order of `last_late`.
 
-    def refuses(self, account: str, requests: int, *, came: float, now: float) -> bool:
-        """Whether to refuse a batch of `requests` that arrived at `came`."""
-        if now - came <= LATE_IN_OVERLOAD_SECONDS or requests < BATCH_REQUESTS_MIN:
+    def refuses(self, account: str, *, came: float, now: float) -> bool:
+        """Whether to refuse a batch of at least `BATCH_REQUESTS_MIN` requests that arrived at `came`."""
+        if now - came <= LATE_IN_OVERLOAD_SECONDS:
             return False
         accounts = self._accounts
         while accounts and now - accounts[oldest := next(iter(accounts))].last_late > RECOVERY_SECONDS:

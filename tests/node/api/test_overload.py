@@ -3,6 +3,7 @@
 from collections import Counter
 from contextlib import AsyncExitStack
 
+import pytest
 import trio
 
 from keycluster.cluster.wire.frames import decode_failure, encode_requests
@@ -10,8 +11,8 @@ from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, 
 from tests.support.node.api.region import Region
 
 
-def refusals(overloads, times, *, waited=0.2, requests=BATCH_REQUESTS_MIN, account="a"):
-    return [overloads.refuses(account, requests, came=now - waited, now=now) for now in times]
+def refusals(overloads, times, *, waited=0.2, account="a"):
+    return [overloads.refuses(account, came=now - waited, now=now) for now in times]
 
 
 def tenths(start, end):
@@ -30,12 +31,12 @@ def test_a_lasting_overload_refuses_most_late_batches_of_its_own_account():
     assert refusals(overloads, tenths(10, 18)) == 2 * [*REFUSALS_IN_A_ROW * [True], False]
     assert refusals(overloads, [1.8], account="other") == [False]
     assert refusals(overloads, [1.8], waited=0.02) == [False]
-    assert refusals(overloads, [1.8], requests=BATCH_REQUESTS_MIN - 1) == [False]
     assert refusals(overloads, [1.8], waited=0.05) == [True], "the backlog has yet to drain"
     assert refusals(overloads, [2.4]) == [False], "the overload has ended"
 
 
-async def test_refused_requests_are_not_executed_and_their_connections_go_on(mock_clock):
+@pytest.mark.parametrize("size", [BATCH_REQUESTS_MIN - 1, BATCH_REQUESTS_MIN])
+async def test_only_large_batches_are_refused_and_their_connections_go_on(mock_clock, size):
     region, codes, executed = Region(), Counter(), []
     route = region.dispatch.native_routes["GenerateRandom"]
     handler = route.handler
@@ -46,7 +47,7 @@ async def test_refused_requests_are_not_executed_and_their_connections_go_on(moc
 
     async def call_without_a_pause(client):
         for _ in range(12):
-            batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}) for _ in range(BATCH_REQUESTS_MIN)]
+            batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}) for _ in range(size)]
             await client.send(encode_requests(batch))
             for reply in (await client.replies(len(batch))).values():
                 codes[decode_failure(reply.body).code if reply.failed else "served"] += 1
@@ -59,8 +60,9 @@ async def test_refused_requests_are_not_executed_and_their_connections_go_on(moc
         async with trio.open_nursery() as nursery:
             for client in clients:
                 nursery.start_soon(call_without_a_pause, client)
-    assert set(codes) == {"served", "ThrottlingException"}
+    assert ("ThrottlingException" in codes) is (size == BATCH_REQUESTS_MIN)
     assert codes["served"] == len(executed) > codes.total() / 4
-    server = region.native_server
-    assert server.gate.refusals == {"ThrottlingException": codes["ThrottlingException"]}
-    assert server.counts.refused == {("GenerateRandom", "ThrottlingException"): codes["ThrottlingException"]}
+    server, refused = region.native_server, codes["ThrottlingException"]
+    assert codes["served"] + refused == codes.total()
+    assert server.gate.refusals["ThrottlingException"] == refused
+    assert server.counts.refused["GenerateRandom", "ThrottlingException"] == refused
