@@ -19,6 +19,7 @@ from keycluster.cluster.schema.region.members import MemberRole, MemberState, lo
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.rotation import load_authority, load_wrap
 from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import ConfigError
@@ -135,6 +136,8 @@ def test_a_region_is_in_its_version_before_it_first_serves(tmp_path, environment
         state.apply(log.entries(log.first_index, log.last_index + 1, 1 << 20), apply_entry)
         state.refresh()
         assert (load_region(state.view).version, secrets.version) == (version, version)
+    with pytest.raises(StoreDamaged, match="this is the log of node n1"):
+        open_stores(replace(config, node=NodeId("n2")), secrets, environment=environment)
 
 
 def test_given_access_key_is_used(tmp_path: Path, environment: Environment) -> None:
