@@ -25,14 +25,15 @@ def test_a_burst_or_a_pause_refuses_nothing():
     assert not any(refusals(Overloads(), tenths(0, 50), waited=0.09))
 
 
-def test_a_lasting_overload_refuses_most_late_batches_of_its_own_account():
+def test_a_lasting_overload_refuses_its_own_accounts_batches_until_none_is_late():
     overloads = Overloads()
     refusals(overloads, tenths(0, 10))
-    assert refusals(overloads, tenths(10, 18)) == 2 * [*REFUSALS_IN_A_ROW * [True], False]
+    assert all(refusals(overloads, tenths(10, 19)))
     assert refusals(overloads, [1.8], account="other") == [False]
     assert refusals(overloads, [1.8], waited=0.02) == [False]
-    assert refusals(overloads, [1.8], waited=0.05) == [True], "the backlog has yet to drain"
-    assert refusals(overloads, [2.4]) == [False], "the overload has ended"
+    assert all(refusals(overloads, tenths(18, 38), waited=0.05)), "the backlog has yet to drain"
+    assert not any(refusals(overloads, tenths(39, 60), waited=0.05)), "the overload has ended"
+    assert refusals(overloads, [6.0]) == [False]
 
 
 @pytest.mark.parametrize("size", [BATCH_REQUESTS_MIN - 1, BATCH_REQUESTS_MIN])
@@ -46,11 +47,14 @@ async def test_only_large_batches_are_refused_and_their_connections_go_on(mock_c
         return handler(*arguments)
 
     async def call_without_a_pause(client):
+        in_a_row = 0
         for _ in range(12):
             batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}) for _ in range(size)]
             await client.send(encode_requests(batch))
             for reply in (await client.replies(len(batch))).values():
                 codes[decode_failure(reply.body).code if reply.failed else "served"] += 1
+            in_a_row = in_a_row + 1 if reply.failed else 0
+            assert in_a_row <= REFUSALS_IN_A_ROW
 
     route.handler = slow
     async with AsyncExitStack() as stack:
