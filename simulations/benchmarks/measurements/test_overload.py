@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.frames import decode_failure, decode_replies
+from keycluster.node.api.overload import RECOVERY_SECONDS
 from keycluster.simulations.benchmarks.light import Connection
 from keycluster.simulations.benchmarks.processes import Region, region
 from keycluster.simulations.benchmarks.ready_made import logged_in, native_unit
@@ -105,6 +106,7 @@ def test_node_at_twice_its_capacity(tmp_path: Path) -> None:
         before, _ = run(node, frame, CAPACITY_SECONDS, None)
         logs = {path: len(path.read_text()) for path in node.folder.rglob("*.log")}
         served, results = run(node, frame, SECONDS, 2 * before)
+        time.sleep(RECOVERY_SECONDS)
         after, _ = run(node, frame, CAPACITY_SECONDS, None)  # Again, because the machine's speed drifts.
         logged = "".join(path.read_text()[start:] for path, start in logs.items())
     print(f"\ncapacity {before:,.0f} and {after:,.0f} a second; served {served / mean([before, after]):.2f} of it")
