@@ -1,7 +1,7 @@
 """A region of two voters whose disks are recorded. Every acknowledged write and every vote must be on both disks."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from keycluster import KeyClient
@@ -47,7 +47,7 @@ class RecordedRegion(UpgradeRegion):
         self._records = records
         self._promised = Promised()
         self.configure("a1")
-        config = load_config(folder / "a1" / "node.toml")
+        config = replace(load_config(folder / "a1" / "node.toml"), hold_version=1)  # So that the run records a rise.
         init_region(config, account=AccountId("123456789012"), endpoints=self.endpoints, environment=real_environment())
 
     def disk(self, name: str) -> NodeDisk:
