@@ -17,6 +17,7 @@ from keycluster.cluster.policies.patterns import (
     EVERYTHING,
     FindKey,
     Matcher,
+    PatternsOf,
     Template,
     Variable,
     glob,
@@ -39,12 +40,8 @@ _USUAL_ARN: Final = re.compile(
 """A fast path: an ARN that matches this passes all checks of `_resource`, in a third of the time."""
 _TRAIL_ACTIONS: Final = ("cloudtrail:describetrails", "cloudtrail:listpublickeys", "cloudtrail:lookupevents")
 GET_RESOURCES: Final = "tag:getresources"
-_POSITIONS: Final = {
-    letter: sum(1 << place for place, each in enumerate(GET_RESOURCES) if letter in (each, "?"))
-    for letter in f"{GET_RESOURCES}?"
-}
-"""The positions in `GET_RESOURCES` that each character of a pattern matches, as a bit set."""
-_STARS: Final = re.compile(r"\*+")
+_GET_RESOURCES_PATTERNS: Final = PatternsOf(GET_RESOURCES)
+"""Needs no meter. Earlier releases stored the tagging API's patterns without charging for their wildcards."""
 _OWN_ARN: Final = re.compile(rf"arn:[^:]*:(?:{'|'.join(sorted(OWN_SERVICES))}):")
 _USUAL_ACTION: Final = re.compile(rf"{_VENDOR.pattern}:[^:]*|\*")
 _IAM_PATHS: Final = (
@@ -109,8 +106,8 @@ def own_actions(actions: Sequence[str], meter: Meter) -> tuple[tuple[str, ...], 
         for action, service in zip(actions, services, strict=True)
         if service not in others or (service == "cloudtrail" and _names_trail_action(action, meter.unless_legacy()))
     ]
-    of_tagging = (action for action, service in zip(actions, services, strict=True) if service == "tag")
-    if "tag" in others and not meter.is_legacy and any(map(_names_get_resources, of_tagging)):
+    of_tagging = (fold(action) for action, service in zip(actions, services, strict=True) if service == "tag")
+    if "tag" in others and not meter.is_legacy and any(map(_GET_RESOURCES_PATTERNS.includes, of_tagging)):
         own.append(GET_RESOURCES)
     return tuple(own), others
 
@@ -122,19 +119,6 @@ def _names_trail_action(action: str, meter: Meter) -> bool:
         return pattern in _TRAIL_ACTIONS
     meter.spend(READ_LIST_STEPS)
     return any(matches_any([(pattern,)], meter).each(_TRAIL_ACTIONS, meter))
-
-
-def _names_get_resources(action: str) -> bool:
-    """Matches without a meter, because earlier releases stored these patterns without charging for their wildcards.
-
-    Each character except `*` consumes one of the name's, so the loop ends after at most twice the name's length.
-    """
-    reached = 1  # Bit n is set if the pattern so far matches the name's first n characters.
-    for letter in _STARS.sub("*", fold(action)):
-        reached = reached | -reached if letter == "*" else (reached & _POSITIONS.get(letter, 0)) << 1
-        if not reached:
-            return False
-    return bool(reached >> len(GET_RESOURCES) & 1)
 
 
 def _check_actions(actions: Sequence[str]) -> None:

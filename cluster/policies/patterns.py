@@ -119,6 +119,44 @@ class Matcher(Struct, frozen=True, gc=False):
 NOTHING: Final = Matcher(lambda _: False, 0, 0)
 
 
+class PatternsOf:
+    """The set of all patterns that match one short name, as a finite automaton over a pattern's characters.
+
+    A test takes one lookup per character and compiles nothing, so the charge for reading the pattern's text covers it.
+    """
+
+    def __init__(self, name: str) -> None:
+        # Bit n of a state's number is set if the pattern so far matches the name's first n characters.
+        all_prefixes = (2 << len(name)) - 1
+        positions = {
+            letter: sum(1 << place for place, each in enumerate(name) if letter in (each, "?")) for letter in f"{name}?"
+        }
+        states: dict[int, _State] = {}
+
+        def state(prefixes: int) -> _State:
+            if prefixes not in states:
+                states[prefixes] = _State({}, is_match=bool(prefixes >> len(name)))
+                moves = {letter: (prefixes & places) << 1 for letter, places in positions.items()}
+                moves["*"] = (prefixes | -prefixes) & all_prefixes
+                states[prefixes].after.update({letter: state(then) for letter, then in moves.items() if then})
+            return states[prefixes]
+
+        self._start = state(1)
+
+    def includes(self, pattern: str) -> bool:
+        state = self._start
+        for letter in pattern:
+            if letter not in state.after:
+                return False
+            state = state.after[letter]
+        return state.is_match
+
+
+class _State(Struct, frozen=True, eq=False):
+    after: dict[str, "_State"]
+    is_match: bool
+
+
 def parse(text: str, meter: Meter, *, wildcards: bool, find_variable: FindKey | None) -> Template:
     """Splits a policy's string into tokens. Without `find_variable`, `${…}` is treated as literal text.
 

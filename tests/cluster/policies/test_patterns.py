@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.policies import PolicyKind, Reason
 from keycluster.cluster.policies.budget import UNLIMITED, Meter
-from keycluster.cluster.policies.patterns import matches_any, parse
+from keycluster.cluster.policies.patterns import PatternsOf, matches_any, parse
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 from tests.support.cluster.policies.context import DEFAULT, decide, identity, policy, question, read_policy
 from tests.support.processor import at_most
@@ -137,3 +137,9 @@ def test_a_refusal_quotes_a_bounded_part_of_the_policy() -> None:
     with pytest.raises(MalformedPolicyDocumentException, match="Vendor a") as refused:
         read_policy(text, PolicyKind.IDENTITY)
     assert len(refused.value.message) == 1000
+
+
+@settings(max_examples=500, derandomize=True)
+@given(st.text("abc*?", max_size=8), st.text("ab", max_size=6))
+def test_the_patterns_of_a_name_are_those_that_match_it(pattern, name):
+    assert PatternsOf(name).includes(pattern) is plainly(pattern, name)
