@@ -3,12 +3,17 @@
 The signal is the time in the scheduler's queue, as in CoDel, because the length of a queue says little when requests
 differ in cost. Each account has its own queue, so an account that overloads a node gets only its own requests refused.
 
-Reading a request and refusing it isn't free, and takes capacity from the requests that are served. Two rules bound
-that. What they spare waits instead, so the limit on a connection's requests in flight slows its client down.
+Reading a request and refusing it isn't free, and takes capacity from the requests that are served. And a call that is
+refused again and again would fail, although it could have waited. So some batches are spared. They
+wait instead, and the limit on a connection's requests in flight slows its client down.
 """
 
 from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Raw
+
+from keycluster.cluster.wire.frames import Request
 
 LATE_SECONDS: Final = 0.1
 """A batch of requests that has waited for longer than this in the scheduler's queue is late."""
@@ -25,6 +30,8 @@ BATCH_REQUESTS_MIN: Final = 8
 """A smaller batch is never refused: its socket's read and write, which a refusal needs too, are much of its cost."""
 REFUSALS_IN_A_ROW: Final = 3
 """After this many refused batches, a connection's next one is executed."""
+TIMEOUT_LEFT_MIN: Final = 0.75
+"""A batch is executed if one of its calls has less than this share of its timeout left, so that retries end in time."""
 
 
 @dataclass(slots=True)
@@ -44,7 +51,7 @@ class Overloads:
         self._accounts: dict[str, _LateBatches] = {}  # In order of `last`.
 
     def refuses(self, account: str, *, came: float, now: float) -> bool:
-        """Whether to refuse a batch that arrived at `came`, unless one of the two rules spares it."""
+        """Whether to refuse a batch that arrived at `came`, unless its connection's rules spare it."""
         if now - came <= WAIT_IN_OVERLOAD_SECONDS:
             return False
         accounts = self._accounts
@@ -55,3 +62,23 @@ class Overloads:
             goes_on = late is not None and (late.is_overload or now - late.last <= GAP_SECONDS)
             accounts[account] = _LateBatches(late.first if late and goes_on else now, now)
         return account in accounts and accounts[account].is_overload
+
+
+class ConnectionShedding:
+    """The rules that spare one connection's batches in an overload."""
+
+    def __init__(self) -> None:
+        self._refused_in_a_row = 0
+        self._timeout_ms = 0
+
+    def refuses(self, requests: list[Request[Raw]], *, is_overloaded: bool) -> bool:
+        """Decides about the connection's next batch."""
+        is_refused = is_overloaded and self._refused_in_a_row < REFUSALS_IN_A_ROW and self._have_time_left(requests)
+        self._refused_in_a_row = self._refused_in_a_row + 1 if is_refused else 0
+        return is_refused
+
+    def _have_time_left(self, requests: list[Request[Raw]]) -> bool:
+        """A request carries only the rest of its call's timeout, so the longest one so far stands for the whole."""
+        left_ms = [request.deadline_ms for request in requests]
+        self._timeout_ms = max(self._timeout_ms, *left_ms)
+        return min(left_ms) >= TIMEOUT_LEFT_MIN * self._timeout_ms

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from keycluster.cluster.wire.frames import decode_failure, encode_requests
-from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, Overloads
+from keycluster.cluster.wire.frames import Request, decode_failure, encode_requests
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, ConnectionShedding, Overloads
 from tests.support.node.api.region import Region
 
 
@@ -34,6 +34,22 @@ def test_a_lasting_overload_refuses_its_own_accounts_batches_until_none_is_late(
     assert all(refusals(overloads, tenths(18, 38), waited=0.05)), "the backlog has yet to drain"
     assert not any(refusals(overloads, tenths(39, 60), waited=0.05)), "the overload has ended"
     assert refusals(overloads, [6.0]) == [False]
+
+
+@pytest.mark.parametrize("timeout_ms", [400, 10_000])
+def test_a_call_is_refused_only_in_the_first_quarter_of_its_timeout(timeout_ms):
+    """Retries compete with new calls, so without this rule an unlucky call would be refused until it timed out."""
+    shedding = ConnectionShedding()
+
+    def refuses(*shares_left):
+        batch = [Request(1, "Encrypt", int(timeout_ms * share), None, {}) for share in shares_left]
+        return shedding.refuses(batch, is_overloaded=True)
+
+    assert refuses(1, 1)
+    assert refuses(1, 0.8)
+    assert not refuses(1, 0.7)
+    assert not refuses(0.7, 0.7)
+    assert refuses(1, 1)
 
 
 @pytest.mark.parametrize("size", [BATCH_REQUESTS_MIN - 1, BATCH_REQUESTS_MIN])
