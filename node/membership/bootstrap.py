@@ -64,6 +64,7 @@ def found_region(
     environment: Environment,
     recovery: NewRecoveryKey | None = None,
     version: int | None = None,
+    version_min: int = FIRST,
     first_commands: Callable[[Keyring], Sequence[CommandBody]] = lambda _: (),
 ) -> FoundedRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
@@ -71,9 +72,9 @@ def found_region(
     The recovery key's shares are handed out last, and if that fails the region is not founded. So there are never
     shares without a region, or a region whose shares nobody holds.
 
-    The region starts in `version`, or in a later one if the recovery key needs that. By default it is the newest that
-    `hold_version` allows, so that no request meets an older version's rules. `first_commands` returns commands that the
-    operator's account runs before the region serves.
+    The region starts in `version`, or in a later one if the recovery key or `version_min` needs that. By default it is
+    the newest that `hold_version` allows, so that no request meets an older version's rules. `first_commands` returns
+    commands that the operator's account runs before the region serves.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError` or `OSError`.
@@ -82,7 +83,7 @@ def found_region(
         raise ConfigError("role: a region's first node must be a voter")
     access_key = access_key or generate_access_key(environment.entropy)
     check_access_key(account, access_key)
-    version = version or config.hold_version or KNOWN.newest
+    version = max(version or config.hold_version or KNOWN.newest, version_min)
     if recovery is not None:
         version = max(version, SetRecoveryKey.since)
     with new_data_folder(config.data, environment.disk, keep_pending=False):

@@ -21,7 +21,7 @@ from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
-from keycluster.cluster.versions import KNOWN
+from keycluster.cluster.versions import FIRST
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import ConfigError, NodeConfig
 from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, holds_node
@@ -89,7 +89,7 @@ def init_region(
             access_key=access_key,
             environment=environment,
             recovery=recovery,
-            version=max([config.hold_version or KNOWN.newest, *(body.since for body in first_commands)]),
+            version_min=max((body.since for body in first_commands), default=FIRST),
             first_commands=lambda _: first_commands,
         )
 
