@@ -71,7 +71,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="SCOPES",
         help="the scopes to request, separated by spaces (default: openid email profile)",
     )
-    oidc.add_argument("--oidc-ca", type=Path, metavar="FILE", help="the provider's CA (default: the system's CAs)")
+    oidc.add_argument(
+        "--oidc-ca", type=Path, metavar="FILE", help="the provider's root or intermediate CA (default: the system's)"
+    )
     add_region_options(parser)
     parser.set_defaults(run=_run)
 
