@@ -317,6 +317,7 @@ _PLACEHOLDERS: Final = frozenset({"issuer", "oidc", "saml"})
 """Words that documentation uses in an issuer's place. A Deny with one of these would never match."""
 
 _LOWER: Final = {letter: letter + 32 for letter in (*range(0x41, 0x5B), *range(0xC0, 0xDF)) if letter != 0xD7}
+_LOWER_BYTES: Final = bytes(_LOWER.get(letter, letter) for letter in range(256))
 
 
 def fold(text: str) -> str:
@@ -324,7 +325,12 @@ def fold(text: str) -> str:
 
     Python's own `lower` depends on Unicode's tables, which change between releases of Python.
     """
-    return text.lower() if text.isascii() else text.translate(_LOWER)
+    if text.isascii():
+        return text.lower()
+    try:
+        return text.encode("latin-1").translate(_LOWER_BYTES).decode("latin-1")  # Many times faster than the next.
+    except UnicodeEncodeError:
+        return text.translate(_LOWER)
 
 
 def fold_host(issuer: str) -> str:

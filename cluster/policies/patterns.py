@@ -49,6 +49,7 @@ READ_VARIABLE_STEPS: Final = 3_000
 
 _VARIABLES: Final = re.compile(r"(\$\{[^}]*\}?)")
 _VARIABLE: Final = re.compile(r"\$\{([^,{}']+)(?:, '([^']*)')?\}")
+_STARS: Final = re.compile(r"\*\*+")
 _SPECIAL: Final = {"${*}": "*", "${?}": "?", "${$}": "$"}
 
 
@@ -119,10 +120,16 @@ class Matcher(Struct, frozen=True, gc=False):
 NOTHING: Final = Matcher(lambda _: False, 0, 0)
 
 
+_State = dict[str, "_State"]
+"""Maps a pattern's next character to the next state. The state of a matching pattern also has the key `_END`."""
+_END: Final = ""
+
+
 class PatternsOf:
     """The set of all patterns that match one short name, as a finite automaton over a pattern's characters.
 
-    A test takes one lookup per character and compiles nothing, so the charge for reading the pattern's text covers it.
+    A test compiles nothing, so it needs no meter. Each character except `*` consumes one of the name's, which bounds
+    the number of moves by twice the name's length.
     """
 
     def __init__(self, name: str) -> None:
@@ -135,26 +142,25 @@ class PatternsOf:
 
         def state(prefixes: int) -> _State:
             if prefixes not in states:
-                states[prefixes] = _State({}, is_match=bool(prefixes >> len(name)))
+                states[prefixes] = {_END: {}} if prefixes >> len(name) else {}
                 moves = {letter: (prefixes & places) << 1 for letter, places in positions.items()}
                 moves["*"] = (prefixes | -prefixes) & all_prefixes
-                states[prefixes].after.update({letter: state(then) for letter, then in moves.items() if then})
+                states[prefixes].update({letter: state(then) for letter, then in moves.items() if then})
             return states[prefixes]
 
         self._start = state(1)
+        self._stars_max = len(name) + 1
 
     def includes(self, pattern: str) -> bool:
+        if len(pattern) >= 2 * self._stars_max:
+            pattern = _STARS.sub("*", pattern, self._stars_max)  # No later run of stars is reached.
         state = self._start
-        for letter in pattern:
-            if letter not in state.after:
-                return False
-            state = state.after[letter]
-        return state.is_match
-
-
-class _State(Struct, frozen=True, eq=False):
-    after: dict[str, "_State"]
-    is_match: bool
+        try:
+            for letter in pattern:
+                state = state[letter]
+        except KeyError:
+            return False
+        return _END in state
 
 
 def parse(text: str, meter: Meter, *, wildcards: bool, find_variable: FindKey | None) -> Template:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.policies import PolicyKind, Reason
 from keycluster.cluster.policies.budget import UNLIMITED, Meter
+from keycluster.cluster.policies.condition_keys import fold
 from keycluster.cluster.policies.patterns import PatternsOf, matches_any, parse
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 from tests.support.cluster.policies.context import DEFAULT, decide, identity, policy, question, read_policy
@@ -140,6 +141,12 @@ def test_a_refusal_quotes_a_bounded_part_of_the_policy() -> None:
 
 
 @settings(max_examples=500, derandomize=True)
-@given(st.text("abc*?", max_size=8), st.text("ab", max_size=6))
+@given(st.lists(st.sampled_from([*"abc*?", "***"]), max_size=10).map("".join), st.text("ab", max_size=5))
 def test_the_patterns_of_a_name_are_those_that_match_it(pattern, name):
     assert PatternsOf(name).includes(pattern) is plainly(pattern, name)
+
+
+@pytest.mark.parametrize("other", ["", "Ā"])
+def test_only_latin_1_is_folded(other):
+    latin_1 = "".join(map(chr, range(256)))
+    assert fold(latin_1 + other) == latin_1.lower() + other
