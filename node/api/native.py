@@ -63,7 +63,7 @@ from keycluster.node.api.limits import (
     ServerLimits,
 )
 from keycluster.node.api.login import LoginHandshake
-from keycluster.node.api.overload import BATCH_REQUESTS_MIN, ConnectionShedding, Overloads
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, Overloads, can_retry
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
@@ -158,7 +158,7 @@ class _Connection(ConnectionHandler):
         """Set if the login's audit record couldn't be written in time. Until it is, only NodeStatus executes."""
         self._in_flight = InFlightCounter(self._limits.connection_requests_max)
         self._buffer = ConnectionBuffer(server.buffer_budget, nursery.cancel_scope.cancel)
-        self._shedding = ConnectionShedding()
+        self._refused_in_a_row = 0
         self._outbox: list[_Ready] = []
         self._is_sending = False
         self._after_sending: Callable[[], None] | None = None
@@ -350,17 +350,22 @@ class _Connection(ConnectionHandler):
         except FrameMalformed as reason:
             self._break_off(reason)
             return
-        is_overloaded = len(requests) >= BATCH_REQUESTS_MIN and self._is_overloaded(came)
-        if self._caller is not None and self._shedding.refuses(requests, is_overloaded=is_overloaded):
+        if len(requests) >= BATCH_REQUESTS_MIN and self._caller is not None and self._is_refused(requests, came):
+            self._refused_in_a_row += 1
             self._shed(requests, self._caller)
         else:
+            self._refused_in_a_row = 0
             self._answer_from(0, requests, asked, came)
 
-    def _is_overloaded(self, came: float) -> bool:
-        if self._is_sending:  # `_shed` can't queue its responses.
+    def _is_refused(self, requests: list[Request[Raw]], came: float) -> bool:
+        if self._is_sending or self._refused_in_a_row >= REFUSALS_IN_A_ROW:  # `_shed` can't queue its responses.
             return False
-        is_refused = self._server.overloads.refuses(self._line, came=came, now=trio.current_time())
-        return is_refused and not self._scheduler.is_delayed(self._line)  # That rate limit makes requests wait.
+        now = trio.current_time()
+        return (
+            self._server.overloads.refuses(self._line, came=came, now=now)
+            and can_retry(requests, waited=now - came)
+            and not self._scheduler.is_delayed(self._line)  # That rate limit makes requests wait.
+        )
 
     def _shed(self, requests: list[Request[Raw]], caller: Caller) -> None:
         """Refuses the requests without executing any, so that their retries are safe.

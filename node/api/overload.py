@@ -30,8 +30,9 @@ BATCH_REQUESTS_MIN: Final = 8
 """A smaller batch is never refused: its socket's read and write, which a refusal needs too, are much of its cost."""
 REFUSALS_IN_A_ROW: Final = 3
 """After this many refused batches, a connection's next one is executed."""
-TIMEOUT_LEFT_MIN: Final = 0.75
-"""A batch is executed if one of its calls has less than this share of its timeout left, so that retries end in time."""
+RETRY_SECONDS: Final = 3.0
+"""A batch is executed if one of its calls has less time left. That covers a client's pause, and the next attempt's wait
+in an overload."""
 
 
 @dataclass(slots=True)
@@ -51,7 +52,7 @@ class Overloads:
         self._accounts: dict[str, _LateBatches] = {}  # In order of `last`.
 
     def refuses(self, account: str, *, came: float, now: float) -> bool:
-        """Whether to refuse a batch that arrived at `came`, unless its connection's rules spare it."""
+        """Whether to refuse a batch that arrived at `came`, unless it is spared."""
         if now - came <= WAIT_IN_OVERLOAD_SECONDS:
             return False
         accounts = self._accounts
@@ -64,21 +65,6 @@ class Overloads:
         return account in accounts and accounts[account].is_overload
 
 
-class ConnectionShedding:
-    """The rules that spare one connection's batches in an overload."""
-
-    def __init__(self) -> None:
-        self._refused_in_a_row = 0
-        self._timeout_ms = 0
-
-    def refuses(self, requests: list[Request[Raw]], *, is_overloaded: bool) -> bool:
-        """Decides about the connection's next batch."""
-        is_refused = is_overloaded and self._refused_in_a_row < REFUSALS_IN_A_ROW and self._have_time_left(requests)
-        self._refused_in_a_row = self._refused_in_a_row + 1 if is_refused else 0
-        return is_refused
-
-    def _have_time_left(self, requests: list[Request[Raw]]) -> bool:
-        """A request carries only the rest of its call's timeout, so the longest one so far stands for the whole."""
-        left_ms = [request.deadline_ms for request in requests]
-        self._timeout_ms = max(self._timeout_ms, *left_ms)
-        return min(left_ms) >= TIMEOUT_LEFT_MIN * self._timeout_ms
+def can_retry(requests: list[Request[Raw]], *, waited: float) -> bool:
+    """Whether all calls of a batch, which has waited for `waited` seconds, have time for another attempt."""
+    return min(request.deadline_ms for request in requests) / 1000 - waited >= RETRY_SECONDS

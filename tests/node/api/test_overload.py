@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from keycluster.cluster.wire.frames import Request, decode_failure, encode_requests
-from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, ConnectionShedding, Overloads
+from keycluster.cluster.wire.frames import DEADLINE_MS_MAX, Request, decode_failure, encode_requests
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, Overloads, can_retry
 from tests.support.node.api.region import Region
 
 
@@ -36,24 +36,20 @@ def test_a_lasting_overload_refuses_its_own_accounts_batches_until_none_is_late(
     assert refusals(overloads, [6.0]) == [False]
 
 
-@pytest.mark.parametrize("timeout_ms", [400, 10_000])
-def test_a_call_is_refused_only_in_the_first_quarter_of_its_timeout(timeout_ms):
-    """Retries compete with new calls, so without this rule an unlucky call would be refused until it timed out."""
-    shedding = ConnectionShedding()
-
-    def refuses(*shares_left):
-        batch = [Request(1, "Encrypt", int(timeout_ms * share), None, {}) for share in shares_left]
-        return shedding.refuses(batch, is_overloaded=True)
-
-    assert refuses(1, 1)
-    assert refuses(1, 0.8)
-    assert not refuses(1, 0.7)
-    assert not refuses(0.7, 0.7)
-    assert refuses(1, 1)
+@pytest.mark.parametrize(
+    ("deadlines_ms", "waited", "expected"),
+    [([10_000, DEADLINE_MS_MAX], 0.5, True), ([10_000, 2_900], 0.0, False), ([3_400], 0.5, False)],
+)
+def test_every_call_of_a_batch_needs_time_for_a_retry(deadlines_ms, waited, expected):
+    batch = [Request(1, "Encrypt", deadline_ms, None, {}) for deadline_ms in deadlines_ms]
+    assert can_retry(batch, waited=waited) is expected
 
 
-@pytest.mark.parametrize("size", [BATCH_REQUESTS_MIN - 1, BATCH_REQUESTS_MIN])
-async def test_only_large_batches_are_refused_and_their_connections_go_on(mock_clock, size):
+@pytest.mark.parametrize(
+    ("size", "deadline_ms", "are_refused"),
+    [(BATCH_REQUESTS_MIN, 10_000, True), (BATCH_REQUESTS_MIN - 1, 10_000, False), (BATCH_REQUESTS_MIN, 3_000, False)],
+)
+async def test_only_large_batches_with_time_to_retry_are_refused(mock_clock, size, deadline_ms, are_refused):
     region, codes, executed = Region(), Counter(), []
     route = region.dispatch.native_routes["GenerateRandom"]
     handler = route.handler
@@ -65,7 +61,9 @@ async def test_only_large_batches_are_refused_and_their_connections_go_on(mock_c
     async def call_without_a_pause(client):
         in_a_row = 0
         for _ in range(12):
-            batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}) for _ in range(size)]
+            batch = [
+                client.request("GenerateRandom", {"NumberOfBytes": 1}, deadline_ms=deadline_ms) for _ in range(size)
+            ]
             await client.send(encode_requests(batch))
             for reply in (await client.replies(len(batch))).values():
                 codes[decode_failure(reply.body).code if reply.failed else "served"] += 1
@@ -80,7 +78,7 @@ async def test_only_large_batches_are_refused_and_their_connections_go_on(mock_c
         async with trio.open_nursery() as nursery:
             for client in clients:
                 nursery.start_soon(call_without_a_pause, client)
-    assert ("ThrottlingException" in codes) is (size == BATCH_REQUESTS_MIN)
+    assert ("ThrottlingException" in codes) is are_refused
     assert codes["served"] == len(executed) > codes.total() / 4
     server, refused = region.native_server, codes["ThrottlingException"]
     assert codes["served"] + refused == codes.total()
