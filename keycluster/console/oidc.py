@@ -189,7 +189,7 @@ async def _assume_role(region: RegionAddress, *, role: str, token: str, session_
     failure = OidcFailed(f"The endpoints file has no AWS endpoint of {region.name} that uses TLS.")
     for url in filter(is_protected, region.aws_urls):
         try:
-            status, body = await _request("POST", url, tls, data=form)
+            status, body = await _request("POST", url, tls, ca_source="the endpoints file", data=form)
             fields = _xml_fields(body, url)
         except OidcFailed as error:
             failure = OidcFailed(f"{error}{PROXIES_ADVICE}")
@@ -219,9 +219,15 @@ def _xml_fields(body: bytes, url: str) -> dict[str, str]:
 
 
 async def _request(
-    method: str, url: str, tls: ssl.SSLContext, proxy: Proxy | None = None, **options: Any
+    method: str,
+    url: str,
+    tls: ssl.SSLContext,
+    proxy: Proxy | None = None,
+    *,
+    ca_source: str = "--oidc-ca",
+    **options: Any,
 ) -> tuple[int, bytes]:
-    """Returns a response's status and body. Follows no redirect."""
+    """Returns a response's status and body. Follows no redirect. `ca_source` says where `tls` has its CAs from."""
     body = bytearray()
     use_resolver()
     try:
@@ -236,10 +242,22 @@ async def _request(
                     if len(body) > RESPONSE_BYTES_MAX:
                         break
     except (httpx.HTTPError, httpx.InvalidURL, trio.TooSlowError, OSError) as error:
-        raise OidcFailed(f"The console can't reach {url}: {str(error) or 'no response'}") from None
+        raise OidcFailed(f"The console can't reach {url}: {_reason(error, ca_source)}") from None
     if len(body) > RESPONSE_BYTES_MAX:
         raise OidcFailed(f"The response of {url} is too large.")
     return response.status_code, bytes(body)
+
+
+def _reason(error: BaseException, ca_source: str) -> str:
+    """With trio, httpx raises an error without a message for a failed handshake. Only its causes say why."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return f"its certificate isn't accepted ({cause.verify_message}). Check the CA in {ca_source}"
+        if isinstance(cause, ssl.SSLError):
+            return f"TLS failed ({cause.reason})"
+        cause = cause.__cause__ or cause.__context__
+    return str(error) or "no response"
 
 
 def _route(url: httpx.URL, proxy: Proxy | None) -> httpx.Proxy | None:

@@ -79,6 +79,12 @@ def test_only_requests_to_the_provider_go_through_the_proxy(site, settings):
     assert all("Proxy-Authorization: Basic YTpi" in head for head in proxy.requests)
 
 
+def test_an_untrusted_provider_is_not_reported_as_silent(site, settings):
+    with console_site(site.region, oidc=replace(settings, ca_file=None)) as sso:
+        text = sso.browser().get("/login/oidc").text
+    assert re.search(r"certificate isn't accepted \(.+\)\. Check the CA in --oidc-ca", text)
+
+
 def test_a_token_with_a_wrong_signature_is_refused(sso, provider, monkeypatch):
     monkeypatch.setattr(provider, "signer", TokenIssuer(number=1))
     assert "The region refused the role" in sso.browser().get("/login/oidc").text
