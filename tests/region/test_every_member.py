@@ -168,7 +168,7 @@ def test_nothing_is_left_out(request: pytest.FixtureRequest) -> None:
         pytest.skip("counts what all other tests of the file have shown")
     provoked, marked = at_region | in_process, {pair for pair in PAIRS if why_not(*pair)}
     print_table(provoked, marked)
-    assert (len(members_tried), sum(members_tried.values())) == (152, 478)
+    assert set(members_tried) == set(CALLS)
     assert working == set(MODEL.operation_names)
     assert set(PAIRS) - provoked == marked
     assert len(PAIRS) == 410
