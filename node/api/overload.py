@@ -4,8 +4,8 @@ The signal is the time in the scheduler's queue, as in CoDel, because the length
 differ in cost. Each account has its own queue, so an account that overloads a node gets only its own requests refused.
 
 Reading a request and refusing it isn't free, and takes capacity from the requests that are served. And a call that is
-refused again and again would fail, although it could have waited. So some batches are spared. They
-wait instead, and the limit on a connection's requests in flight slows its client down.
+refused again and again would fail, although it could have waited. So some batches are spared. They wait instead, and
+the limit on a connection's requests in flight slows its client down.
 """
 
 from dataclasses import dataclass
