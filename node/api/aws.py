@@ -308,7 +308,10 @@ class _Connection(ConnectionHandler):
         except KmsError as error:
             return CallResult(number, "", caller, None, missing_service(request.headers) or without_trace(error))
         operation, content = asked
-        return dispatch.begin(service.routes, operation, content, number=number, caller=caller, serving=serving)
+        waits = not self._server.is_draining
+        return dispatch.begin(
+            service.routes, operation, content, number=number, caller=caller, serving=serving, waits_for_lease=waits
+        )
 
     def _authenticate(self, signed: SignedRequest, service: AwsService, *, serving: bool) -> Caller:
         now = self._server.context.consensus.cluster_time()

@@ -212,7 +212,7 @@ async def test_operators_operations_are_not_there(region: Region) -> None:
         assert (await client.post("ConfirmTime")).code == "UnknownOperationException"
 
 
-async def test_node_without_a_lease_answers_500_retryably(region: Region) -> None:
+async def test_node_without_a_lease_answers_500_retryably(region: Region, autojump_clock) -> None:
     """With the error of the operation's model; a key it doesn't know may exist elsewhere."""
     region.applied.serving = False
     for signing in ({}, {"access_key_id": "AKIANEW"}):

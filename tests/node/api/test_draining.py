@@ -34,7 +34,7 @@ async def test_busy_connections_are_told_and_idle_ones_closed(region: Region, nu
         assert await slow.is_closed()
 
 
-async def test_a_node_that_cannot_serve_closes_the_connection(region: Region) -> None:
+async def test_a_node_that_cannot_serve_closes_the_connection(region: Region, autojump_clock) -> None:
     """Otherwise all of an SDK's retries would reach this node, even behind a load balancer."""
     async with connected(region) as client:
         assert "connection" not in (await client.post("DescribeKey", {"KeyId": "alias/none"})).headers

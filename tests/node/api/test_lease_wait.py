@@ -1,0 +1,90 @@
+"""A request at the AWS API outlasts a change of leader, and a node that stays without a lease refuses at once."""
+
+import pytest
+import trio
+
+from keycluster.node.api.dispatch import NOT_SERVING_TEXT
+from keycluster.node.api.lease_wait import LEASE_WAIT_SECONDS, POLL_SECONDS, LeaseWait
+from tests.support.node.api.aws_clients import Response, connected
+from tests.support.node.api.region import Region
+
+ELECTION_SECONDS = 0.6
+DATA_AND_READ = pytest.mark.parametrize(
+    ("operation", "body"), [("GenerateRandom", {"NumberOfBytes": 1}), ("ListKeys", {})]
+)
+
+
+@pytest.fixture
+def region() -> Region:
+    region = Region()
+    region.applied.serving = False
+    return region
+
+
+async def timed(region: Region, operation: str = "ListKeys", body: dict | None = None) -> tuple[Response, float]:
+    began = trio.current_time()
+    async with connected(region) as client:
+        response = await client.post(operation, body or {})
+        return response, trio.current_time() - began
+
+
+async def elect(region: Region, meanwhile=lambda: None) -> None:
+    await trio.sleep(ELECTION_SECONDS)
+    meanwhile()
+    region.applied.serving = True
+
+
+@DATA_AND_READ
+async def test_request_is_served_after_each_election(
+    region: Region, autojump_clock, nursery, operation: str, body: dict
+) -> None:
+    for _ in range(2):
+        region.applied.serving = False
+        nursery.start_soon(elect, region)
+        response, seconds = await timed(region, operation, body)
+        assert response.status == 200
+        assert seconds == pytest.approx(ELECTION_SECONDS, abs=2 * POLL_SECONDS)
+        await trio.sleep(LEASE_WAIT_SECONDS)
+
+
+@DATA_AND_READ
+async def test_access_key_that_was_revoked_meanwhile_is_refused(
+    region, autojump_clock, nursery, operation: str, body: dict
+) -> None:
+    nursery.start_soon(elect, region, lambda: region.change_access_key(active=False))
+    response, _ = await timed(region, operation, body)
+    assert response.code == "UnrecognizedClientException"
+
+
+@DATA_AND_READ
+async def test_node_that_stays_without_a_lease_refuses_at_once(
+    region: Region, autojump_clock, operation: str, body: dict
+) -> None:
+    for expected in (LEASE_WAIT_SECONDS, 0):
+        response, seconds = await timed(region, operation, body)
+        assert (response.status, response.json["message"]) == (500, NOT_SERVING_TEXT)
+        assert seconds == pytest.approx(expected, abs=2 * POLL_SECONDS)
+
+
+async def test_requests_wait_again_once_the_node_has_served(region: Region, autojump_clock, nursery) -> None:
+    assert (await timed(region))[0].status == 500
+    region.applied.serving = True
+    assert (await timed(region))[0].status == 200
+    region.applied.serving = False
+    nursery.start_soon(elect, region)
+    assert (await timed(region))[0].status == 200
+
+
+async def test_node_that_is_stopping_refuses_at_once(region: Region, autojump_clock) -> None:
+    region.aws_server.is_draining = True
+    response, seconds = await timed(region)
+    assert (response.status, seconds) == (500, 0)
+
+
+async def test_only_one_of_the_waiting_requests_polls(autojump_clock) -> None:
+    polls = []
+    shared = LeaseWait(lambda: bool(polls.append(trio.current_time())))
+    async with trio.open_nursery() as nursery:
+        for _ in range(100):
+            nursery.start_soon(shared.wait)
+    assert len(polls) < 100 + 2 * LEASE_WAIT_SECONDS / POLL_SECONDS
