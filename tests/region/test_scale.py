@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient
+from keycluster.cluster.store.database import CACHE_KIB
+from keycluster.cluster.store.log import TAIL_BYTES_MAX
 from tests.support.full import FULL
 from tests.support.region.dev_region import dev_region
 from tests.support.region.steady_load import until_serves
@@ -17,7 +19,8 @@ NODE = "n3"
 
 KEY_BYTES_MAX = 4096
 """Resident memory per key in use. A node caches these keys, and SQLite caches its pages."""
-MEMORY_SLACK_BYTES = 16 << 20
+MEMORY_SLACK_BYTES = 2 * CACHE_KIB * 1024 + TAIL_BYTES_MAX
+"""The caches that a node fills while it verifies its files: the pages of the state and the log, and the log's tail."""
 
 
 async def create_keys(client: KeyClient, count: int) -> list[str]:
