@@ -139,6 +139,14 @@ class ArchiveScenario:
         region.checks.found(CHECKER, f"all is well, and the archive doesn't reach index {index}")
         return False
 
+    async def demand_recovered(self) -> None:
+        """Checks that the archive catches up, and leaves no effect of the store's outages.
+
+        While the leader's request hangs, other nodes stand in after two seconds, for which a new key may have to wait.
+        """
+        if await self.demand_caught_up() and self._region.archive_objects.fail_hanging_requests():
+            await self.demand_caught_up()
+
     async def demand_restore(self) -> None:
         """Loses all machines under load, and checks the restore. Nothing can follow it."""
         region, self._states = self._region, {}

@@ -329,7 +329,7 @@ class _Run:
         """Runs the checks that need a fully recovered region."""
         seed = self._spec.seed
         if self._archive is not None:
-            await self._archive.demand_caught_up()
+            await self._archive.demand_recovered()
         if tenant is not None:
             await demand_keys_in_hsms(tenant, work)
         await demand_success(region, work)

@@ -55,6 +55,7 @@ class SimObjectStore:
         self.suffered: Counter[Outage] = Counter()
         """The number of requests affected by each kind of outage."""
         self._random = random.Random(seed)
+        self._hanging = trio.lowlevel.ParkingLot()
 
     def __str__(self) -> str:
         return str(self._bucket)
@@ -70,6 +71,10 @@ class SimObjectStore:
         finally:
             self.outage = None
 
+    def fail_hanging_requests(self) -> bool:
+        """Ends the requests that still hang since an outage. Returns whether there were any."""
+        return bool(self._hanging.unpark_all())
+
     def open(self, _bucket: Bucket) -> "SimObjectStore":
         return self
 
@@ -83,7 +88,7 @@ class SimObjectStore:
         if outage is Outage.LOSES_ANSWERS or (outage is Outage.HANGS and self._random.random() < 0.5):
             self._create(name, content, metadata)
         if outage is Outage.HANGS:
-            await trio.sleep(SILENT_S)
+            await self._hang()
         raise ObjectStoreFailed(f"it {outage}")
 
     async def folders(self, prefix: str) -> Sequence[str]:
@@ -111,8 +116,12 @@ class SimObjectStore:
         await trio.sleep(REQUEST_S)
         if (outage := self.outage) is not None:
             self.suffered[outage] += 1
-            await trio.sleep(SILENT_S if outage is Outage.HANGS else 0)
+            await (self._hang() if outage is Outage.HANGS else trio.sleep(0))
             raise ObjectStoreFailed(f"it {outage}")
+
+    async def _hang(self) -> None:
+        with trio.move_on_after(SILENT_S):
+            await self._hanging.park()
 
     def _create(self, name: str, content: bytes, metadata: Mapping[str, str]) -> None:
         created = StoredObject(content, dict(metadata))
