@@ -35,7 +35,7 @@ from keycluster.node.api.aws_services import AwsService, AwsServices, missing_se
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
 from keycluster.node.api.connection_handler import ConnectionHandler
 from keycluster.node.api.connections import Connections, host_of, serve_connection
-from keycluster.node.api.dispatch import Dispatch, SessionInvalid
+from keycluster.node.api.dispatch import Dispatch, Serving, SessionInvalid
 from keycluster.node.api.http import (
     CONTINUE,
     HttpParser,
@@ -44,6 +44,7 @@ from keycluster.node.api.http import (
     date_line,
     encode_http,
 )
+from keycluster.node.api.lease_wait import LeaseWait
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES, WITHDRAWN_SECONDS, ServerLimits
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
@@ -104,6 +105,7 @@ class AwsServer:
         self._ids: list[str] = []
         self.is_draining = False
         """While this is set, each connection is closed after its next response."""
+        self.lease_wait = LeaseWait(lambda: self.is_draining or context.consensus.may_serve())
         self.open: dict[_Connection, None] = {}
 
     async def serve(self, stream: ByteStream) -> None:
@@ -234,19 +236,40 @@ class _Connection(ConnectionHandler):
         except KmsError as refusal:
             self._parser.refusal = self._parser.refusal or refusal
 
-    def _answer(self, requests: list[HttpRequest], asked: RunningTime, came: float) -> None:
+    def _answer(self, requests: list[HttpRequest], asked: RunningTime, came: float, *, may_wait: bool = True) -> None:
         """Executes and responds to all requests from one socket read.
 
         Each request is timestamped with the time of the read, however long earlier requests take. They share one
         deadline, which bounds how long the connection's next requests stay unread, and therefore how late their
         timestamps can be.
         """
+        serving = self._server.dispatch.enter(self._session)
+        if serving:
+            self._server.lease_wait.reset()
+        elif may_wait and self._server.lease_wait.has_time_left() and self._hold_while_waiting(requests):
+            self._nursery.start_soon(self._answer_after_lease_wait, requests, asked, came)
+            return
         service = self._server.services.of(requests[0].headers, requests[0].target)
-        begun = self._begin(requests[0], service)
+        begun = self._begin(requests[0], service, serving)
         if isinstance(begun, PendingRequest) or len(requests) > 1:
             self._nursery.start_soon(self._answer_in_task, requests, begun, asked, came)
         else:
             self._pass_out([on_record(begun)], [self._manner(requests[0], service)], came)
+
+    def _hold_while_waiting(self, requests: list[HttpRequest]) -> bool:
+        """Counts the requests as buffered, and returns whether the limits allow that."""
+        try:
+            self._buffer.hold(self._parser.pending + sum(len(request.body) for request in requests))
+        except ThrottlingException:
+            self._hold()
+            return False
+        return True
+
+    async def _answer_after_lease_wait(self, requests: list[HttpRequest], asked: RunningTime, came: float) -> None:
+        await self._server.lease_wait.wait()
+        self._hold()
+        answer = partial(self._answer, requests, asked, came, may_wait=False)
+        await self._scheduler.run(self._line, partial(self._step, answer))
 
     async def _answer_in_task(
         self, requests: list[HttpRequest], begun: CallResult | PendingRequest, asked: RunningTime, came: float
@@ -259,7 +282,7 @@ class _Connection(ConnectionHandler):
             service = self._server.services.of(request.headers, request.target)
             if answers:
                 try:
-                    begun = await self._scheduler.run(self._line, partial(self._begin, request, service))
+                    begun = await self._scheduler.run(self._line, partial(self._begin_next, request, service))
                 except SessionInvalid:
                     self._scope.cancel()
                     return
@@ -291,10 +314,13 @@ class _Connection(ConnectionHandler):
         request_ids = [answer.logged_as or server.next_request_id() for answer in answers]
         server.gate.pass_out(answers, self._origin, self._later(self._send, manners, request_ids, came), request_ids)
 
-    def _begin(self, request: HttpRequest, service: AwsService) -> CallResult | PendingRequest:
-        """Returns the response, or a pending request for `_wait` to execute. Raises `SessionInvalid`."""
+    def _begin_next(self, request: HttpRequest, service: AwsService) -> CallResult | PendingRequest:
+        """Checks the lease again, for a pipelined request, and begins it. Raises `SessionInvalid`."""
+        return self._begin(request, service, self._server.dispatch.enter(self._session))
+
+    def _begin(self, request: HttpRequest, service: AwsService, serving: Serving) -> CallResult | PendingRequest:
+        """Returns the response, or a pending request for `_wait` to execute."""
         dispatch = self._server.dispatch
-        serving = dispatch.enter(self._session)
         caller = None
         self._number = number = self._number + 1
         try:
@@ -308,10 +334,7 @@ class _Connection(ConnectionHandler):
         except KmsError as error:
             return CallResult(number, "", caller, None, missing_service(request.headers) or without_trace(error))
         operation, content = asked
-        waits = not self._server.is_draining
-        return dispatch.begin(
-            service.routes, operation, content, number=number, caller=caller, serving=serving, waits_for_lease=waits
-        )
+        return dispatch.begin(service.routes, operation, content, number=number, caller=caller, serving=serving)
 
     def _authenticate(self, signed: SignedRequest, service: AwsService, *, serving: bool) -> Caller:
         now = self._server.context.consensus.cluster_time()

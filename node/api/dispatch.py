@@ -9,7 +9,6 @@ There is no `await` between them, so all steps see the same state: the view adva
 - Any other request is returned as `PendingRequest` and executed by `perform`, in a task of the connection and under the
   caller's deadline. A read waits until the state that it saw is applied everywhere (rule L10). A write is proposed and
   waits until it may be acknowledged (rule L5).
-- At the AWS API, a request waits briefly for a lease that has just ended (`lease_wait.py`).
 - An error that must not reveal whether a key exists is delayed to a constant time after the request. Meanwhile the
   key's owner is looked up for the audit trail.
 - All handlers share the event loop with heartbeats and leases, so they are scheduled fairly under load
@@ -60,7 +59,6 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.cluster.wire.strict import StrictDecoder
 from keycluster.node.api.fair_scheduler import FairScheduler
-from keycluster.node.api.lease_wait import LeaseWait, NoLeaseYet
 from keycluster.node.api.query_protocol import FormDecoder
 from keycluster.node.api.refusal_log import RefusalLog
 from keycluster.node.api.route import DelayedRefusal, OperatorHandler, PendingRequest, RequestOptions, Route
@@ -149,7 +147,6 @@ class Dispatch:
         self._context = context
         self._clock = clock
         self._refusals = RefusalLog()
-        self._lease_wait = LeaseWait(context.consensus.may_serve)
         self._issuer_keys = IssuerKeyRefresh(context.node, context.consensus)
         self._slow = SlowWorkPool(helpers, tally.of("slow work"))
         self._room = room or SpoolCapacity()
@@ -206,8 +203,6 @@ class Dispatch:
         serving = self._context.consensus.may_serve()  # Reads the clock, which detects a suspension.
         if self._clock.suspensions != session:
             raise SessionInvalid
-        if serving:
-            self._lease_wait.reset()
         return Serving(serving)
 
     def credential(self, access_key_id: str) -> Credential | None:
@@ -230,12 +225,10 @@ class Dispatch:
         number: int,
         caller: Caller,
         serving: Serving,
-        waits_for_lease: bool = False,
     ) -> CallResult | PendingRequest:
         """Decodes a request and returns its response, or a pending request for `perform` to execute.
 
-        `content` is the request in the form that `routes` decode. With `waits_for_lease`, a request that finds no lease
-        becomes a pending one.
+        `content` is the request in the form that `routes` decode.
         """
         route = routes.get(operation)
         if route is None:
@@ -255,7 +248,7 @@ class Dispatch:
             if self._room.is_tight:
                 self._check_room(route, caller)
             request = route.decode(content)
-            if route.is_inline and (serving or not waits_for_lease):
+            if route.is_inline:
                 if not serving:
                     return CallResult(number, operation, caller, None, route.unavailable(NOT_SERVING_TEXT), request)
                 response = carry_out(route.operation, route.handler, caller, self._context, request, details=details)
@@ -271,9 +264,7 @@ class Dispatch:
             if request is not None and not refusal.retryable:
                 find_resources(self._context.view, route.operation, caller, request, details, error=refusal)
             return CallResult(number, operation, caller, None, refusal, request, details=details)
-        return PendingRequest(
-            route, caller, request, number, ask, unseen, details=details, waits_for_lease=waits_for_lease
-        )
+        return PendingRequest(route, caller, request, number, ask, unseen, details=details)
 
     async def perform(self, waiting: PendingRequest, terms: RequestOptions) -> CallResult:
         """Executes a pending request. Returns a response by the deadline, unless cancelled or the node has to stop."""
@@ -394,8 +385,6 @@ class Dispatch:
                 pause_s = max(ARCHIVE_POLL_SECONDS, archive_wait_s / 4)
                 archive_wait_s += pause_s
                 await trio.sleep(pause_s)
-            except NoLeaseYet:
-                await self._lease_wait.wait()
             except SliceDone:
                 slices += 1
                 await trio.sleep(0 if slices % SLICES_PER_PAUSE else SLICE_PAUSE_SECONDS)
@@ -413,8 +402,7 @@ class Dispatch:
                 self._check_serving(waiting)
                 return self._body(waiting, terms)
             return self._use_now(waiting)
-        except (NoLeaseYet, NotSettledYet, NotComputedYet, NotCompiledYet, NotArchivedYet):
-            # The lease has ended, or a key, alias or policy has changed.
+        except (NotSettledYet, NotComputedYet, NotCompiledYet, NotArchivedYet):  # A key, alias or policy has changed.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: PendingRequest) -> msgspec.Struct:
@@ -531,8 +519,6 @@ class Dispatch:
 
     def _check_serving(self, waiting: PendingRequest) -> None:
         if not self._context.consensus.may_serve():
-            if waiting.waits_for_lease and self._lease_wait.has_time_left():
-                raise NoLeaseYet
             raise waiting.route.unavailable(NOT_SERVING_TEXT)
 
     def _current(self, caller: Caller) -> Credential:

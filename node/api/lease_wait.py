@@ -2,9 +2,12 @@
 
 AWS's SDKs know one address and retry briefly: botocore makes three attempts, with at most 0.15 s of pauses. An election
 takes longer. `KeyClient` retries at every node until its deadline, so the native API refuses at once.
+
+A request waits before it is authenticated. Without a lease, the state may be stale and cluster time unknown (rule L3).
 """
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 import trio
@@ -12,38 +15,37 @@ import trio
 LEASE_WAIT_SECONDS: Final = 2.0
 """Requests wait until this long after the first one found no lease. That covers three rounds of an election. A node
 that still has none may be partitioned, so it refuses at once, and the SDK's retry can reach another node."""
+QUIET_SECONDS: Final = 10.0
+"""After this long without a request, the node may have had a lease unnoticed, so requests wait again."""
 POLL_SECONDS: Final = 0.01
 """A request server in a separate process reads the lease from shared memory, and isn't notified of a new one."""
-
-
-class NoLeaseYet(Exception):
-    """The request can't be served now. Run its handler again after `LeaseWait.wait`."""
 
 
 class LeaseWait:
     """The wait for a lease, which the requests of one process share."""
 
-    def __init__(self, may_serve: Callable[[], bool]) -> None:
-        self._may_serve = may_serve
-        self._ends: float | None = None
+    def __init__(self, is_over: Callable[[], bool]) -> None:
+        """`is_over` returns whether the node has a lease, or has another reason to respond now."""
+        self._is_over = is_over
+        self._ends = -inf
+        self._missed_at = -inf  # When a request last found no lease.
         self._polling = trio.Lock()  # Only one request polls, so that thousands don't slow the election down.
 
     def reset(self) -> None:
         """Call it when the node has a lease, so that requests wait again when that ends."""
-        self._ends = None
+        self._missed_at = -inf
 
     def has_time_left(self) -> bool:
         """Whether a request that finds no lease should wait. The first one starts the time."""
         now = trio.current_time()
-        if self._ends is None:
+        if now - self._missed_at > QUIET_SECONDS:
             self._ends = now + LEASE_WAIT_SECONDS
+        self._missed_at = now
         return now < self._ends
 
     async def wait(self) -> None:
-        """Returns once the node has a lease, or the time is up."""
+        """Returns once the wait is over, or the time is up."""
+        ends = self._ends
         async with self._polling:
-            while not self._may_serve():
-                if not self.has_time_left():
-                    return
+            while not self._is_over() and trio.current_time() < ends:  # noqa: ASYNC110  # See POLL_SECONDS.
                 await trio.sleep(POLL_SECONDS)
-            self.reset()

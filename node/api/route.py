@@ -78,8 +78,6 @@ class PendingRequest(msgspec.Struct, frozen=True, gc=False):
     """Results of the computations that ran in worker threads for this request's handler (see `Invocation`). Each
     instance gets its own dict."""
     details: CallDetails = msgspec.field(default_factory=CallDetails)
-    waits_for_lease: bool = False
-    """Whether the request may wait for a lease that has just ended (`lease_wait.py`)."""
 
     def __repr__(self) -> str:
         """Omits the request and the computed values, which may be secret."""

@@ -4,7 +4,8 @@ import pytest
 import trio
 
 from keycluster.node.api.dispatch import NOT_SERVING_TEXT
-from keycluster.node.api.lease_wait import LEASE_WAIT_SECONDS, POLL_SECONDS, LeaseWait
+from keycluster.node.api.lease_wait import LEASE_WAIT_SECONDS, POLL_SECONDS, QUIET_SECONDS, LeaseWait
+from keycluster.node.api.limits import ServerLimits
 from tests.support.node.api.aws_clients import Response, connected
 from tests.support.node.api.region import Region
 
@@ -75,10 +76,45 @@ async def test_requests_wait_again_once_the_node_has_served(region: Region, auto
     assert (await timed(region))[0].status == 200
 
 
-async def test_node_that_is_stopping_refuses_at_once(region: Region, autojump_clock) -> None:
-    region.aws_server.is_draining = True
+async def test_requests_wait_again_after_a_lease_that_none_of_them_saw(region: Region, autojump_clock, nursery) -> None:
+    assert (await timed(region))[0].status == 500
+    await trio.sleep(QUIET_SECONDS + 1)
+    nursery.start_soon(elect, region)
+    assert (await timed(region))[0].status == 200
+
+
+async def test_request_is_authenticated_after_the_wait(region: Region, autojump_clock, nursery) -> None:
+    """A former leader doesn't know cluster time, and a stale state may lack the access key."""
+    time, region.applied.time = region.applied.time, None
+    region.change_access_key(active=False)
+
+    def catch_up() -> None:
+        region.applied.time = time
+        region.change_access_key(active=True)
+
+    nursery.start_soon(elect, region, catch_up)
+    assert (await timed(region))[0].status == 200
+
+
+async def test_node_that_is_stopping_responds_at_once(region: Region, autojump_clock, nursery) -> None:
+    async def stop() -> None:
+        await trio.sleep(0.1)
+        await region.aws_server.drain(0)
+
+    nursery.start_soon(stop)
     response, seconds = await timed(region)
-    assert (response.status, seconds) == (500, 0)
+    assert response.status == 500
+    assert seconds == pytest.approx(0.1, abs=2 * POLL_SECONDS)
+
+
+@pytest.mark.parametrize(("bytes_max", "status"), [(10_000, 200), (1_000, 500)])
+async def test_waiting_requests_count_as_buffered(autojump_clock, nursery, bytes_max: int, status: int) -> None:
+    region = Region(limits=ServerLimits(unauthenticated_buffer_bytes_max=bytes_max))
+    region.applied.serving = False
+    nursery.start_soon(elect, region)
+    async with connected(region) as client:
+        assert (await client.post("ListKeys", b"{}" + 2_000 * b" ")).status == status
+        assert region.aws_server.buffer_budget.unauthenticated_count == 0
 
 
 async def test_only_one_of_the_waiting_requests_polls(autojump_clock) -> None:
@@ -86,5 +122,6 @@ async def test_only_one_of_the_waiting_requests_polls(autojump_clock) -> None:
     shared = LeaseWait(lambda: bool(polls.append(trio.current_time())))
     async with trio.open_nursery() as nursery:
         for _ in range(100):
+            assert shared.has_time_left()
             nursery.start_soon(shared.wait)
-    assert len(polls) < 100 + 2 * LEASE_WAIT_SECONDS / POLL_SECONDS
+    assert 100 < len(polls) < 100 + 2 * LEASE_WAIT_SECONDS / POLL_SECONDS
