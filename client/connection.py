@@ -7,6 +7,8 @@ one frame.
 - A call completes exactly once: with its response, at its deadline, or when the connection is lost.
 - An abandoned call keeps its number and counts as in flight until its response arrives or the connection closes,
   because the node is still working on it.
+- If the oldest queued call is unlikely to get its response in time, the newest are sent first (adaptive LIFO).
+  Otherwise, in a lasting overload, every call would be sent too late.
 - If a node is silent while calls are waiting, the client pings it, and drops the connection if there is no response. So
   a stopped process or a dropped route costs 1.5 seconds, not a whole timeout.
 """
@@ -43,6 +45,7 @@ REQUEST_OVERHEAD_BYTES = 128  # Number, operation, deadline and request id, and 
 WATCH_SECONDS = 0.5  # A node that is silent for this long is pinged.
 SILENCE_SECONDS_MAX = 1.0  # Ping timeout. With less, a garbage collection pause would look like a crash.
 SECOND_LOOK_SECONDS = 0.05  # Lets the reader process data that arrived while the event loop was blocked.
+REST_SECONDS_PER_CALL = 2e-6  # Between checks of all deadlines, which would otherwise fill an overloaded client's time.
 SIGN_OF_LIFE = "NodeStatus"  # The ping. Every node responds immediately, and an error response counts too.
 _NUMBER_MAX = 2**32 - 1
 _EMPTY = Raw(b"\x80")  # An empty map.
@@ -90,6 +93,8 @@ class Connection:
         self._queue: deque[_PendingCall] = deque()
         self._in_flight: dict[int, _PendingCall | None] = {}  # None: abandoned, but its response is still due.
         self._last_number = 0
+        self._timed: tuple[int, float] | None = None  # The number and send time of one request in flight.
+        self._round_trip = 0.0  # The seconds that the last timed request took.
         self._wake = runtime.new_event()
         self._writer_waits = False  # Whether `_write` waits for `_wake`.
         self._watch_at = math.inf
@@ -190,15 +195,17 @@ class Connection:
         queue, in_flight, now = self._queue, self._in_flight, self._now()
         bytes_left = self.request_bytes_max + REQUEST_OVERHEAD_BYTES
         room = min(REQUESTS_PER_BATCH, self._in_flight_max - len(in_flight))
+        is_behind = len(queue) > room > 0 and queue[0].deadline - now < 2 * self._round_trip
+        end, take = (-1, queue.pop) if is_behind else (0, queue.popleft)
         while queue and len(requests) < room:
-            call = queue[0]
+            call = queue[end]
             if call.ended:
-                queue.popleft()
+                take()
                 continue
             bytes_left -= len(call.body) + REQUEST_OVERHEAD_BYTES
             if bytes_left < 0:
                 break
-            queue.popleft()
+            take()
             if call.deadline <= now:  # This process was suspended. A late write could undo a newer one.
                 call.fail(DeadlineExceeded(f"{call.operation} could not be sent before the timeout"))
                 continue
@@ -207,6 +214,8 @@ class Connection:
             # At least 1, even if less than a millisecond is left: the node refuses 0 as malformed.
             deadline_ms = min(max(int((call.deadline - now) * 1000), 1), DEADLINE_MS_MAX)
             requests.append(Request(number, call.operation, deadline_ms, call.request_id, call.body))
+        if requests and self._timed is None:
+            self._timed = requests[-1].id, now
         return requests
 
     def _next_number(self) -> int:
@@ -235,6 +244,8 @@ class Connection:
                 self._suspected_at = math.inf
                 for body in splitter.feed(content):
                     self._take_replies(decode_replies(body))
+                if self._timed is not None and self._timed[0] not in self._in_flight:
+                    self._round_trip, self._timed = self._heard_at - self._timed[1], None
                 if self._writer_waits and (self._queue or self._stream.has_output):
                     self._wake_writer()
             self.ended_while_idle = not (self._queue or self._in_flight or splitter.pending)
@@ -273,7 +284,8 @@ class Connection:
             self._watch_at = math.inf
             next_deadline = min((call.deadline for call in waiting if not call.ended), default=None)
             if next_deadline is not None:
-                self._watch_at = min(next_deadline, now + self._check_silence(now))
+                rested_at = now + len(waiting) * REST_SECONDS_PER_CALL
+                self._watch_at = min(max(next_deadline, rested_at), now + self._check_silence(now))
 
     def _check_silence(self, now: float) -> float:
         """Pings a silent node, or drops its connection. Returns the seconds until the next check.

@@ -6,6 +6,9 @@ differ in cost. Each account has its own queue, so an account that overloads a n
 Reading a request and refusing it isn't free, and takes capacity from the requests that are served. And a call that is
 refused again and again would fail, although it could have waited. So some batches are spared. They wait instead, and
 the limit on a connection's requests in flight slows its client down.
+
+A request that is unlikely to get its result in time is always refused. Otherwise a node in a lasting overload would
+spend all its capacity on calls that their clients have given up.
 """
 
 from dataclasses import dataclass
@@ -68,3 +71,11 @@ class Overloads:
 def can_retry(requests: list[Request[Raw]], *, waited: float) -> bool:
     """Whether all calls of a batch, which has waited for `waited` seconds, have time for another attempt."""
     return min(request.deadline_ms for request in requests) / 1000 - waited >= RETRY_SECONDS
+
+
+def deadline_ms_needed(waited: float) -> float:
+    """Returns the shortest deadline with which a request is still executed after it has waited for `waited` seconds.
+
+    Before it was read, it may have waited as long in the socket, behind the connection's previous batch.
+    """
+    return 2 * 1000 * waited if waited > LATE_SECONDS else 0.0

@@ -4,6 +4,7 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import anyio
 import anyio.lowlevel
@@ -418,6 +419,51 @@ def test_node_is_not_called_silent_for_a_held_up_loop(run: Run, monkeypatch: pyt
             connection.close()
 
     run(body)
+
+
+class SlowNodeStream:
+    """A node that responds to one request every `SECONDS`, in order."""
+
+    SECONDS = 0.01
+    has_output = False
+
+    def __init__(self) -> None:
+        self._sent, self._unanswered = anyio.create_memory_object_stream[AnyRequest](math.inf)
+
+    def write_nowait(self, frame: bytes) -> None:
+        for request in frames.decode_requests(frame[4:]):
+            self._sent.send_nowait(request)
+
+    async def receive(self) -> bytes:
+        request = await self._unanswered.receive()
+        await anyio.sleep(self.SECONDS)
+        return frames.encode_replies([frames.Reply(request.id, False, EMPTY)])
+
+    async def aclose(self) -> None:
+        self._sent.close()
+        self._unanswered.close()
+
+
+@pytest.mark.parametrize(("load", "seconds", "served_min"), [(2, 6, 600), (10, 0.07, 70)], ids=["overload", "burst"])
+async def test_the_nodes_capacity_goes_to_calls_that_succeed(autojump_clock, load, seconds, served_min) -> None:
+    welcome = frames.Welcome(bytes(32), frames.FRAME_BYTES_MAX, 10)
+    connection = connection_module.Connection(SlowNodeStream(), welcome, current_runtime(), in_flight_max=10)
+    served = []
+
+    async def call(number: int) -> None:
+        with suppress(errors.DeadlineExceeded):
+            await connection.ask("Encrypt", EMPTY, request_id=None, deadline=anyio.current_time() + 1)
+            served.append(number)
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(connection.run)
+        async with anyio.create_task_group() as calls:
+            for number in range(round(load * seconds / SlowNodeStream.SECONDS)):
+                calls.start_soon(call, number)
+                await anyio.sleep(SlowNodeStream.SECONDS / load)
+        connection.close()
+    assert len(served) >= served_min
+    assert served[:70] == list(range(70)), "calls that have time are sent in order"
 
 
 def test_node_that_gives_signs_of_life_may_take_its_time(

@@ -84,3 +84,19 @@ async def test_only_large_batches_with_time_to_retry_are_refused(mock_clock, siz
     assert codes["served"] + refused == codes.total()
     assert server.gate.refusals["ThrottlingException"] == refused
     assert server.counts.refused["GenerateRandom", "ThrottlingException"] == refused
+
+
+async def test_requests_that_have_waited_for_half_of_their_timeout_are_refused(mock_clock):
+    region, executed = Region(), []
+    route = region.dispatch.native_routes["GenerateRandom"]
+    handler = route.handler
+    route.handler = lambda *arguments: executed.append(mock_clock.jump(0.06)) or handler(*arguments)
+    async with region.connect(region.native_server) as client:
+        await client.log_in()
+        deadlines_ms = [1, 1, *10 * [1_000], 10_000]
+        batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}, deadline_ms=ms) for ms in deadlines_ms]
+        await client.send(encode_requests(batch))
+        replies = await client.replies(len(batch))
+    codes = [decode_failure(replies[one.id].body).code if replies[one.id].failed else "served" for one in batch]
+    assert codes == [*9 * ["served"], *3 * ["ThrottlingException"], "served"]
+    assert len(executed) == 10
