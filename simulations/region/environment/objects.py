@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Final
 
 import trio
+import trio.lowlevel
 
 from keycluster.cluster.environment import (
     NO_METADATA,
@@ -116,7 +117,8 @@ class SimObjectStore:
         await trio.sleep(REQUEST_S)
         if (outage := self.outage) is not None:
             self.suffered[outage] += 1
-            await (self._hang() if outage is Outage.HANGS else trio.sleep(0))
+            if outage is Outage.HANGS:
+                await self._hang()
             raise ObjectStoreFailed(f"it {outage}")
 
     async def _hang(self) -> None:
