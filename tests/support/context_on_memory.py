@@ -8,6 +8,7 @@ Every write goes through `put` or `delete`, which invalidate the context's cache
 """
 
 import random
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -66,8 +67,10 @@ class MemoryState(StateView):
     def scan(
         self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
     ) -> list[tuple[bytes, bytes]]:
-        rows = sorted(self.tables.get(table, {}).items())
-        return [row for row in rows if row[0].startswith(prefix) and (after is None or row[0] > after)][:limit]
+        rows = self.tables.get(table, {})
+        keys = sorted(rows)
+        first = max(bisect_left(keys, prefix), 0 if after is None else bisect_right(keys, after))
+        return [(key, rows[key]) for key in keys[first : first + limit] if key.startswith(prefix)]
 
     def peek(self, table, *, index, prefix, after, limit, bytes_max):
         found = []
