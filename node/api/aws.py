@@ -44,7 +44,7 @@ from keycluster.node.api.http import (
     date_line,
     encode_http,
 )
-from keycluster.node.api.lease_wait import LeaseWait
+from keycluster.node.api.lease_wait import LEASE_WAIT_SECONDS, LeaseWait
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES, WITHDRAWN_SECONDS, ServerLimits
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
@@ -257,18 +257,25 @@ class _Connection(ConnectionHandler):
             self._pass_out([on_record(begun)], [self._manner(requests[0], service)], came)
 
     def _hold_while_waiting(self, requests: list[HttpRequest]) -> bool:
-        """Counts the requests as buffered, and returns whether the limits allow that."""
+        """Counts a request as buffered, and returns whether it may wait. Pipelined ones may not: no SDK sends them."""
+        if len(requests) > 1:
+            return False
+        request = requests[0]
+        head_bytes = len(request.target) + sum(len(name) + len(value) for name, value in request.headers.items())
         try:
-            self._buffer.hold(self._parser.pending + sum(len(request.body) for request in requests))
+            self._buffer.hold(self._parser.pending + head_bytes + len(request.body))
         except ThrottlingException:
             self._hold()
             return False
         return True
 
     async def _answer_after_lease_wait(self, requests: list[HttpRequest], asked: RunningTime, came: float) -> None:
+        def answer() -> None:
+            self._hold()
+            self._answer(requests, asked, came, may_wait=False)
+
+        self.deadlines.read_within(LEASE_WAIT_SECONDS + self._limits.message_seconds)
         await self._server.lease_wait.wait()
-        self._hold()
-        answer = partial(self._answer, requests, asked, came, may_wait=False)
         await self._scheduler.run(self._line, partial(self._step, answer))
 
     async def _answer_in_task(

@@ -29,7 +29,8 @@ class LeaseWait:
         self._is_over = is_over
         self._ends = -inf
         self._missed_at = -inf  # When a request last found no lease.
-        self._polling = trio.Lock()  # Only one request polls, so that thousands don't slow the election down.
+        self._is_polling = False  # Only one request polls, so that thousands don't slow the election down.
+        self._others = trio.lowlevel.ParkingLot()
 
     def reset(self) -> None:
         """Call it when the node has a lease, so that requests wait again when that ends."""
@@ -45,7 +46,15 @@ class LeaseWait:
 
     async def wait(self) -> None:
         """Returns once the wait is over, or the time is up."""
-        ends = self._ends
-        async with self._polling:
-            while not self._is_over() and trio.current_time() < ends:  # noqa: ASYNC110  # See POLL_SECONDS.
+        while self._is_polling and not self._is_done():
+            await self._others.park()
+        self._is_polling = True
+        try:
+            while not self._is_done():  # noqa: ASYNC110  # See POLL_SECONDS.
                 await trio.sleep(POLL_SECONDS)
+        finally:  # If this request was cancelled, one other takes over.
+            self._is_polling = False
+            self._others.unpark(count=inf if self._is_done() else 1)
+
+    def _is_done(self) -> bool:
+        return self._is_over() or trio.current_time() >= self._ends

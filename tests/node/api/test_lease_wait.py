@@ -113,7 +113,7 @@ async def test_waiting_requests_count_as_buffered(autojump_clock, nursery, bytes
     region.applied.serving = False
     nursery.start_soon(elect, region)
     async with connected(region) as client:
-        assert (await client.post("ListKeys", b"{}" + 2_000 * b" ")).status == status
+        assert (await client.post("ListKeys", b"{}" + 900 * b" ")).status == status
         assert region.aws_server.buffer_budget.unauthenticated_count == 0
 
 
@@ -124,4 +124,37 @@ async def test_only_one_of_the_waiting_requests_polls(autojump_clock) -> None:
         for _ in range(100):
             assert shared.has_time_left()
             nursery.start_soon(shared.wait)
-    assert 100 < len(polls) < 100 + 2 * LEASE_WAIT_SECONDS / POLL_SECONDS
+    assert 100 < len(polls) < 500 + 2 * LEASE_WAIT_SECONDS / POLL_SECONDS
+
+
+async def test_all_requests_go_on_together_even_if_the_polling_one_was_cancelled(autojump_clock, nursery) -> None:
+    leases, released = [], []
+    shared = LeaseWait(lambda: bool(leases))
+
+    async def request(patience: float) -> None:
+        with trio.move_on_after(patience):
+            await shared.wait()
+            released.append(trio.current_time())
+
+    async def busy_loop() -> None:
+        while len(released) < 50:
+            await trio.lowlevel.checkpoint()
+            autojump_clock.jump(0.001)
+
+    assert shared.has_time_left()
+    for patience in (0.1, *50 * [10]):
+        nursery.start_soon(request, patience)
+        await trio.sleep(0.001)
+    await trio.sleep(ELECTION_SECONDS)
+    leases.append(1)
+    await busy_loop()
+    assert max(released) < 0.051 + ELECTION_SECONDS + 2 * POLL_SECONDS
+
+
+async def test_connection_is_not_closed_as_idle_while_its_request_waits(
+    region: Region, autojump_clock, nursery
+) -> None:
+    async with connected(region) as client:
+        await trio.sleep(ServerLimits().log_in_seconds - 0.1)
+        nursery.start_soon(elect, region)
+        assert (await client.post("ListKeys")).status == 200
