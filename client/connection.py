@@ -7,8 +7,8 @@ one frame.
 - A call completes exactly once: with its response, at its deadline, or when the connection is lost.
 - An abandoned call keeps its number and counts as in flight until its response arrives or the connection closes,
   because the node is still working on it.
-- If the oldest queued call is unlikely to get its response in time, the newest are sent first (adaptive LIFO).
-  Otherwise, in a lasting overload, every call would be sent too late.
+- After a call has timed out in flight, calls that are still queued shortly before their deadlines fail without being
+  sent. Otherwise, in a lasting overload, every call would be sent too late.
 - If a node is silent while calls are waiting, the client pings it, and drops the connection if there is no response. So
   a stopped process or a dropped route costs 1.5 seconds, not a whole timeout.
 """
@@ -46,6 +46,8 @@ WATCH_SECONDS = 0.5  # A node that is silent for this long is pinged.
 SILENCE_SECONDS_MAX = 1.0  # Ping timeout. With less, a garbage collection pause would look like a crash.
 SECOND_LOOK_SECONDS = 0.05  # Lets the reader process data that arrived while the event loop was blocked.
 REST_SECONDS_PER_CALL = 2e-6  # Between checks of all deadlines, which would otherwise fill an overloaded client's time.
+ROUND_TRIPS_NEEDED = 1.5  # In an overload, a queued call is sent only if it has this much time left.
+OVERLOAD_ROUND_TRIPS = 20  # The time for which an overload is assumed after a call has timed out in flight.
 SIGN_OF_LIFE = "NodeStatus"  # The ping. Every node responds immediately, and an error response counts too.
 _NUMBER_MAX = 2**32 - 1
 _EMPTY = Raw(b"\x80")  # An empty map.
@@ -95,6 +97,7 @@ class Connection:
         self._last_number = 0
         self._timed: tuple[int, float] | None = None  # The number and send time of one request in flight.
         self._round_trip = 0.0  # The seconds that the last timed request took.
+        self._missed_at = -math.inf  # When a call last timed out in flight, while others were queued.
         self._wake = runtime.new_event()
         self._writer_waits = False  # Whether `_write` waits for `_wake`.
         self._watch_at = math.inf
@@ -195,19 +198,19 @@ class Connection:
         queue, in_flight, now = self._queue, self._in_flight, self._now()
         bytes_left = self.request_bytes_max + REQUEST_OVERHEAD_BYTES
         room = min(REQUESTS_PER_BATCH, self._in_flight_max - len(in_flight))
-        is_behind = len(queue) > room > 0 and queue[0].deadline - now < 2 * self._round_trip
-        end, take = (-1, queue.pop) if is_behind else (0, queue.popleft)
+        is_overloaded = len(queue) > room and now - self._missed_at < OVERLOAD_ROUND_TRIPS * self._round_trip
+        too_late = now + ROUND_TRIPS_NEEDED * self._round_trip if is_overloaded else now
         while queue and len(requests) < room:
-            call = queue[end]
+            call = queue[0]
             if call.ended:
-                take()
+                queue.popleft()
                 continue
             bytes_left -= len(call.body) + REQUEST_OVERHEAD_BYTES
             if bytes_left < 0:
                 break
-            take()
-            if call.deadline <= now:  # This process was suspended. A late write could undo a newer one.
-                call.fail(DeadlineExceeded(f"{call.operation} could not be sent before the timeout"))
+            queue.popleft()
+            if call.deadline <= too_late:  # Or this process was suspended. A late write could undo a newer one.
+                call.fail(DeadlineExceeded(f"{call.operation} could not be sent in time"))
                 continue
             call.number = number = self._next_number()
             in_flight[number] = call
@@ -279,6 +282,8 @@ class Connection:
             waiting = [call for call in [*self._in_flight.values(), *self._queue] if call is not None]
             for call in waiting:
                 if call.deadline <= now and not call.ended:
+                    if call.number and self._queue:
+                        self._missed_at = now
                     self._give_up(call)
                     call.fail(DeadlineExceeded(f"no response to {call.operation} within the timeout"))
             self._watch_at = math.inf

@@ -115,8 +115,8 @@ class KeyClient(RegionOperations):
         - `az`: the caller's availability zone. Nodes there are preferred.
         - `timeout`: the default time limit for a call, and the limit for connecting, in seconds (10). Opening the
           client also waits up to 30 s for name resolution.
-        - `in_flight_max`: the most requests in flight on one connection (1,024). Further calls wait in a queue,
-          from which the newest are sent first while the oldest are about to time out.
+        - `in_flight_max`: the most requests in flight on one connection (1,024). Further calls wait in a queue.
+          While calls time out, queued ones that have too little time left get `DeadlineExceeded` early.
         - `data_key_cache`: lets envelope encryption reuse data keys. `DataKeyCacheLimits` explains the trade-off.
         - `discover_nodes`: whether to ask the region for its current nodes. If False, only `endpoints` is used.
         - `environment`: replaces the network, randomness and clock, for simulations and tests.

@@ -63,7 +63,7 @@ from keycluster.node.api.limits import (
     ServerLimits,
 )
 from keycluster.node.api.login import LoginHandshake
-from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, Overloads, can_retry, deadline_ms_needed
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, MissedDeadlines, Overloads, can_retry
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
@@ -158,6 +158,7 @@ class _Connection(ConnectionHandler):
         """Set if the login's audit record couldn't be written in time. Until it is, only NodeStatus executes."""
         self._in_flight = InFlightCounter(self._limits.connection_requests_max)
         self._buffer = ConnectionBuffer(server.buffer_budget, nursery.cancel_scope.cancel)
+        self._missed = MissedDeadlines()
         self._refused_in_a_row = 0
         self._outbox: list[_Ready] = []
         self._is_sending = False
@@ -427,14 +428,15 @@ class _Connection(ConnectionHandler):
         calls: list[StoreCall] = []
         done, is_alone = first, len(requests) == 1
         began = before = 0.0 if is_alone else trio.current_time()
-        needed_ms = 0.0 if is_alone else deadline_ms_needed(began - came)
+        needed_ms = 0 if is_alone else self._missed.deadline_ms_needed(came=came, now=began)
         for request in requests[first : first + BATCH_REQUESTS_MAX]:
             done += 1
             if caller is None or done > self._limits.connection_requests_max:
                 error = refusal or ThrottlingException(THROTTLED_TEXT)
                 answers.append(CallResult(request.id, request.operation, caller, None, error))
                 continue
-            if needed_ms and request.deadline_ms < needed_ms:
+            if request.deadline_ms < needed_ms:
+                self._missed.note_refusal(request.deadline_ms, came=came, now=began)
                 error = ThrottlingException(OVERLOADED_TEXT)
                 answers.append(CallResult(request.id, request.operation, caller, None, error))
                 continue

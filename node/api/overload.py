@@ -7,8 +7,8 @@ Reading a request and refusing it isn't free, and takes capacity from the reques
 refused again and again would fail, although it could have waited. So some batches are spared. They wait instead, and
 the limit on a connection's requests in flight slows its client down.
 
-A request that is unlikely to get its result in time is always refused. Otherwise a node in a lasting overload would
-spend all its capacity on calls that their clients have given up.
+A batch's requests whose deadlines pass while they wait are refused in any case, because nobody awaits their results
+(`MissedDeadlines`).
 """
 
 from dataclasses import dataclass
@@ -36,6 +36,8 @@ REFUSALS_IN_A_ROW: Final = 3
 RETRY_SECONDS: Final = 3.0
 """A batch is executed if one of its calls has less time left. That covers a client's pause, and the next attempt's wait
 in an overload."""
+MISS_WAITS: Final = 20
+"""A request that has missed its deadline is remembered for this many times its wait."""
 
 
 @dataclass(slots=True)
@@ -73,9 +75,21 @@ def can_retry(requests: list[Request[Raw]], *, waited: float) -> bool:
     return min(request.deadline_ms for request in requests) / 1000 - waited >= RETRY_SECONDS
 
 
-def deadline_ms_needed(waited: float) -> float:
-    """Returns the shortest deadline with which a request is still executed after it has waited for `waited` seconds.
+class MissedDeadlines:
+    """Decides which of one connection's requests have waited for too long to be executed.
 
-    Before it was read, it may have waited as long in the socket, behind the connection's previous batch.
+    A request also waits unseen in the socket, for up to as long as the previous batch took. So after one has missed its
+    deadline, the others may wait for only half of theirs. Otherwise each result could reach its client too late.
     """
-    return 2 * 1000 * waited if waited > LATE_SECONDS else 0.0
+
+    def __init__(self) -> None:
+        self._remembered_until = 0.0
+
+    def deadline_ms_needed(self, *, came: float, now: float) -> int:
+        """Returns the shortest deadline with which a request that arrived at `came` is still executed."""
+        return int((now - came) * (2_000 if now < self._remembered_until else 1_000))
+
+    def note_refusal(self, deadline_ms: int, *, came: float, now: float) -> None:
+        waited = now - came
+        if waited > LATE_SECONDS and deadline_ms < waited * 1_000 and now >= self._remembered_until:
+            self._remembered_until = now + MISS_WAITS * waited

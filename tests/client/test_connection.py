@@ -4,7 +4,7 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import asynccontextmanager
 
 import anyio
 import anyio.lowlevel
@@ -444,26 +444,46 @@ class SlowNodeStream:
         self._unanswered.close()
 
 
-@pytest.mark.parametrize(("load", "seconds", "served_min"), [(2, 6, 600), (10, 0.07, 70)], ids=["overload", "burst"])
-async def test_the_nodes_capacity_goes_to_calls_that_succeed(autojump_clock, load, seconds, served_min) -> None:
-    welcome = frames.Welcome(bytes(32), frames.FRAME_BYTES_MAX, 10)
-    connection = connection_module.Connection(SlowNodeStream(), welcome, current_runtime(), in_flight_max=10)
-    served = []
+@asynccontextmanager
+async def calls_to_a_slow_node(outcomes: list[bool]):
+    """Yields a function that makes a call with a timeout of one second, and a task group for the callers."""
+    welcome = frames.Welcome(bytes(32), frames.FRAME_BYTES_MAX, 20)
+    connection = connection_module.Connection(SlowNodeStream(), welcome, current_runtime(), in_flight_max=20)
 
-    async def call(number: int) -> None:
-        with suppress(errors.DeadlineExceeded):
+    async def call() -> None:
+        try:
             await connection.ask("Encrypt", EMPTY, request_id=None, deadline=anyio.current_time() + 1)
-            served.append(number)
+            outcomes.append(True)
+        except errors.DeadlineExceeded:
+            outcomes.append(False)
 
     async with anyio.create_task_group() as group:
         group.start_soon(connection.run)
-        async with anyio.create_task_group() as calls:
-            for number in range(round(load * seconds / SlowNodeStream.SECONDS)):
-                calls.start_soon(call, number)
-                await anyio.sleep(SlowNodeStream.SECONDS / load)
+        async with anyio.create_task_group() as callers:
+            yield call, callers
         connection.close()
-    assert len(served) >= served_min
-    assert served[:70] == list(range(70)), "calls that have time are sent in order"
+
+
+async def test_calls_still_succeed_in_a_lasting_overload(autojump_clock) -> None:
+    outcomes, capacity = [], 2_000
+    async with calls_to_a_slow_node(outcomes) as (call, callers):
+        for _ in range(2 * capacity):
+            callers.start_soon(call)
+            await anyio.sleep(SlowNodeStream.SECONDS / 2)
+    assert sum(outcomes) >= 0.9 * capacity
+
+
+async def test_calls_that_need_most_of_their_timeout_all_succeed(autojump_clock) -> None:
+    outcomes = []
+
+    async def ten_in_a_row() -> None:
+        for _ in range(10):
+            await call()
+
+    async with calls_to_a_slow_node(outcomes) as (call, callers):
+        for _ in range(95):
+            callers.start_soon(ten_in_a_row)
+    assert all(outcomes)
 
 
 def test_node_that_gives_signs_of_life_may_take_its_time(

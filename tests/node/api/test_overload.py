@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.frames import DEADLINE_MS_MAX, Request, decode_failure, encode_requests
-from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, Overloads, can_retry
+from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, MissedDeadlines, Overloads, can_retry
 from tests.support.node.api.region import Region
 
 
@@ -86,17 +86,26 @@ async def test_only_large_batches_with_time_to_retry_are_refused(mock_clock, siz
     assert server.counts.refused["GenerateRandom", "ThrottlingException"] == refused
 
 
-async def test_requests_that_have_waited_for_half_of_their_timeout_are_refused(mock_clock):
+async def test_requests_whose_deadlines_have_passed_are_refused(mock_clock):
     region, executed = Region(), []
     route = region.dispatch.native_routes["GenerateRandom"]
     handler = route.handler
     route.handler = lambda *arguments: executed.append(mock_clock.jump(0.06)) or handler(*arguments)
     async with region.connect(region.native_server) as client:
         await client.log_in()
-        deadlines_ms = [1, 1, *10 * [1_000], 10_000]
+        deadlines_ms = [*12 * [500], 10_000]
         batch = [client.request("GenerateRandom", {"NumberOfBytes": 1}, deadline_ms=ms) for ms in deadlines_ms]
         await client.send(encode_requests(batch))
         replies = await client.replies(len(batch))
     codes = [decode_failure(replies[one.id].body).code if replies[one.id].failed else "served" for one in batch]
     assert codes == [*9 * ["served"], *3 * ["ThrottlingException"], "served"]
     assert len(executed) == 10
+
+
+def test_requests_may_wait_for_their_whole_deadline_unless_one_has_just_missed_it():
+    missed = MissedDeadlines()
+    assert missed.deadline_ms_needed(came=0, now=1) == 1_000
+    missed.note_refusal(999, came=0, now=1)
+    assert missed.deadline_ms_needed(came=19, now=20) == 2_000
+    missed.note_refusal(1_500, came=19, now=20)
+    assert missed.deadline_ms_needed(came=21, now=22) == 1_000
