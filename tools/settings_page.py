@@ -134,7 +134,7 @@ def _tables(kind: str, tables: Mapping[str, type[Struct]], defaults: dict[str, A
         values, given = (found.get(place, {}) if place else found for found in (defaults, smallest))
         if place:
             yield f"### `[{place}]`\n"
-            text = inner.get(place) or table.__doc__
+            text = inner.get(place) or inspect.cleandoc(table.__doc__ or "")
             if text:
                 yield f"{text}\n"
         yield "| setting | type | default | since | description |"
