@@ -209,7 +209,7 @@ class Connection:
             if bytes_left < 0:
                 break
             queue.popleft()
-            if call.deadline <= too_late:  # Or this process was suspended. A late write could undo a newer one.
+            if call.deadline <= too_late:  # In an overload or after a suspension. A late write could undo a newer one.
                 call.fail(DeadlineExceeded(f"{call.operation} could not be sent in time"))
                 continue
             call.number = number = self._next_number()

@@ -12,7 +12,6 @@ from enum import StrEnum
 from typing import Final
 
 import trio
-import trio.lowlevel
 
 from keycluster.cluster.environment import (
     NO_METADATA,
