@@ -20,6 +20,7 @@ from keycluster.cluster.schema.region.members import MemberRecord, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.archive.archiver import GAP_S
 from keycluster.node.audit.drain import DELIVER_S_MAX
 from keycluster.node.membership.joining import JoinFailed
 from keycluster.node.membership.steps import next_membership
@@ -76,10 +77,12 @@ async def demand_liveness(
     nemesis.note("liveness", f"of {names(members)} only {names(kept)}")
     drain_s = DELIVER_S_MAX if any(node.is_stopping for node in kept) else 0  # The object store may hang.
     with trio.move_on_after(LIVENESS_S_MAX + drain_s) as waiting:
-        await region.until(lambda: all(node.serves or node.name in region.removed for node in kept))
+        await region.until(lambda: all(_keeps_serving(node) or node.name in region.removed for node in kept))
+    # After a gap in a strict archive, a new key can't be used until the leader has begun a new chain.
+    withheld_s = GAP_S if region.archive is not None and region.archive.strict else 0
     if waiting.cancelled_caught:
         region.checks.found(LIVENESS, f"only {names(kept)} are left, and not all serve: {_state_of(region)}")
-    elif not await _proved(prove, seconds=PROOF_S_MAX + PROOF_S_MAX_EACH * len(rest)):
+    elif not await _proved(prove, seconds=PROOF_S_MAX + PROOF_S_MAX_EACH * len(rest) + withheld_s):
         region.checks.found(LIVENESS, f"only {names(kept)} are left, and no write returns: {_state_of(region)}")
 
 
@@ -100,6 +103,11 @@ async def quiesce(nemesis: Nemesis, *, prove: Prove) -> None:
         if await prove():
             return
     region.checks.found(LIVENESS, f"all is healed, and {_unsettled(region) or 'no write returns'}; {_state_of(region)}")
+
+
+def _keeps_serving(node: SimNode) -> bool:
+    """A stopping node keeps its lease while it delivers its audit records, but has closed its ports."""
+    return node.serves and not node.is_stopping
 
 
 async def _proved(prove: Prove, *, seconds: float) -> bool:
