@@ -473,6 +473,20 @@ async def test_calls_still_succeed_in_a_lasting_overload(autojump_clock) -> None
     assert sum(outcomes) >= 0.9 * capacity
 
 
+async def test_deadlines_of_many_calls_are_checked_in_few_passes(autojump_clock, monkeypatch) -> None:
+    """Each pass reads all waiting calls, so one for each deadline would take quadratic time."""
+    passes, outcomes, calls = [], [], 2_000
+    monkeypatch.setattr(connection_module.Connection, "_check_silence", lambda _, now: passes.append(now) or 1.0)
+    monkeypatch.setattr(SlowNodeStream, "SECONDS", 10)
+    async with calls_to_a_slow_node(outcomes) as (call, callers):
+        for _ in range(calls):
+            callers.start_soon(call)
+            await anyio.sleep(1e-5)
+    assert outcomes == calls * [False]
+    assert len(passes) < calls / 10
+    assert anyio.current_time() < 1.1
+
+
 async def test_calls_that_need_most_of_their_timeout_all_succeed(autojump_clock) -> None:
     outcomes = []
 
