@@ -123,6 +123,10 @@ class AwsServer:
         for connection in list(self.open):
             connection.close_if_idle()
 
+    def waits_for_lease(self) -> bool:
+        """Whether a request that has found no lease should wait for one."""
+        return self.lease_wait.has_time_left(self.context.consensus.last_lease_expiry)
+
     def next_request_id(self) -> str:
         """Returns a request id for a response and its logs: a random version 4 UUID.
 
@@ -244,9 +248,7 @@ class _Connection(ConnectionHandler):
         timestamps can be.
         """
         serving = self._server.dispatch.enter(self._session)
-        if serving:
-            self._server.lease_wait.reset()
-        elif may_wait and self._server.lease_wait.has_time_left() and self._hold_while_waiting(requests):
+        if not serving and may_wait and self._server.waits_for_lease() and self._hold_while_waiting(requests):
             self._nursery.start_soon(self._answer_after_lease_wait, requests, asked, came)
             return
         service = self._server.services.of(requests[0].headers, requests[0].target)

@@ -12,11 +12,11 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.types import Instant
+
 LEASE_WAIT_SECONDS: Final = 2.0
 """Requests wait until this long after the first one found no lease. That covers three rounds of an election. A node
 that still has none may be partitioned, so it refuses at once, and the SDK's retry can reach another node."""
-QUIET_SECONDS: Final = 10.0
-"""After this long without a request, the node may have had a lease unnoticed, so requests wait again."""
 POLL_SECONDS: Final = 0.01
 """A request server in a separate process reads the lease from shared memory, and isn't notified of a new one."""
 
@@ -28,20 +28,15 @@ class LeaseWait:
         """`is_over` returns whether the node has a lease, or has another reason to respond now."""
         self._is_over = is_over
         self._ends = -inf
-        self._missed_at = -inf  # When a request last found no lease.
+        self._lease: Instant | None = None  # The expiry of the lease whose end started the time.
         self._is_polling = False  # Only one request polls, so that thousands don't slow the election down.
         self._others = trio.lowlevel.ParkingLot()
 
-    def reset(self) -> None:
-        """Call it when the node has a lease, so that requests wait again when that ends."""
-        self._missed_at = -inf
-
-    def has_time_left(self) -> bool:
-        """Whether a request that finds no lease should wait. The first one starts the time."""
+    def has_time_left(self, last_lease_expiry: Instant) -> bool:
+        """Whether a request that finds no lease should wait. The first one after each lease starts the time."""
         now = trio.current_time()
-        if now - self._missed_at > QUIET_SECONDS:
-            self._ends = now + LEASE_WAIT_SECONDS
-        self._missed_at = now
+        if last_lease_expiry != self._lease:
+            self._lease, self._ends = last_lease_expiry, now + LEASE_WAIT_SECONDS
         return now < self._ends
 
     async def wait(self) -> None:

@@ -14,7 +14,7 @@ from typing import Protocol
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, RunningTime, Term, WallTime
+from keycluster.cluster.types import ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term, WallTime
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 
@@ -90,6 +90,12 @@ class ServerConsensus(Protocol):
 
         This reads the clock, so call it after the request has arrived and before reading the state.
         """
+        ...
+
+    @property
+    def last_lease_expiry(self) -> Instant:
+        """The expiry of the last lease under which this process could serve, or 0. It identifies that lease, which may
+        have been dropped early, so only `may_serve` permits a request."""
         ...
 
     def cluster_time(self) -> ClusterTime | None:

@@ -33,7 +33,7 @@ from keycluster.cluster.schema.commands import Outcome, caller_of
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, RunningTime, Term
+from keycluster.cluster.types import ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import (
     ConflictException,
@@ -159,6 +159,7 @@ class Proposals:
         self._leadership_moved = trio.Event()
         self._leader_watchers: list[Callable[[], None]] = []
         self._serves_until = replica.serve_until
+        self.last_lease_expiry = Instant(0)
         self._lapses = 0
         self._reads = PendingReads(trio.Event)
         self._void_backoff = VoidBackoff()
@@ -492,6 +493,9 @@ class Proposals:
             if self._serves_until is not None and self._clock.now() >= self._serves_until:
                 self._lapses += 1
             self._serves_until = self._replica.serve_until
+        expiry = self._serves_until
+        if expiry is not None and expiry != self.last_lease_expiry and self._replica.may_serve(self._clock.now()):
+            self.last_lease_expiry = expiry
 
     def _fail_all(self) -> None:
         """Retries all commands that this node proposed as leader: they may or may not be committed."""

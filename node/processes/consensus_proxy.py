@@ -10,13 +10,13 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.store.shared_view import SharedView
-from keycluster.cluster.types import ClusterTime, LogIndex, RunningTime
+from keycluster.cluster.types import ClusterTime, Instant, LogIndex, RunningTime
 from keycluster.node.consensus.interface import StateCache
 from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.identity.domain_keys import follow_state
 from keycluster.node.processes.messages import Begin, Follow, Propose, Settle
 from keycluster.node.processes.rpc_client import MemberRpcClient
-from keycluster.node.processes.shared_memory import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET
+from keycluster.node.processes.shared_memory import ASKED_AT, LAST_EXPIRY, SERVE_UNTIL, SETTLED, TIME_OFFSET
 
 _decode_outcome: Final = msgspec.msgpack.Decoder(Outcome).decode
 
@@ -62,6 +62,10 @@ class ConsensusProxy:
         words = self._words
         words[ASKED_AT] = now = self._now()
         return now < words[SERVE_UNTIL]
+
+    @property
+    def last_lease_expiry(self) -> Instant:
+        return Instant(self._words[LAST_EXPIRY])
 
     def cluster_time(self) -> ClusterTime | None:
         offset = self._words[TIME_OFFSET]

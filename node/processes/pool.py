@@ -18,7 +18,14 @@ from keycluster.node.actors import next_look
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.processes.messages import CutSpool, DrainConnections, Finish, ReportUses
 from keycluster.node.processes.rpc_server import RpcTargets
-from keycluster.node.processes.shared_memory import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, SharedMemory
+from keycluster.node.processes.shared_memory import (
+    ASKED_AT,
+    LAST_EXPIRY,
+    SERVE_UNTIL,
+    SETTLED,
+    TIME_OFFSET,
+    SharedMemory,
+)
 from keycluster.node.processes.supervised import ServerProcess, ServerState, SupervisedServer, SupervisorContext
 from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerConfig
 from keycluster.node.seals.sealing import NodeSecrets
@@ -110,6 +117,8 @@ class ServerPool:
         for server in self.servers:
             if server.state is ServerState.READY:
                 server.words[SERVE_UNTIL] = self._until
+                if self._until:
+                    server.words[LAST_EXPIRY] = self._until
 
     async def follow(self, index: LogIndex, touched: Touched | None) -> None:
         secrets = self._secrets()

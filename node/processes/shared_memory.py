@@ -13,15 +13,17 @@ from typing import Final
 
 from keycluster.node.shared_counters import ROW_COUNTERS, SharedCounters
 
-# Indexes of the words in a server's part. The member writes the first three.
+# Indexes of the words in a server's part. The member writes the first four.
 SERVE_UNTIL: Final = 0
 """Expiry time of the server's lease."""
 SETTLED: Final = 1
 TIME_OFFSET: Final = 2
 """Cluster time minus the local clock, or 0 while the member doesn't know cluster time."""
-ASKED_AT: Final = 3
+LAST_EXPIRY: Final = 3
+"""The last value of `SERVE_UNTIL` other than 0."""
+ASKED_AT: Final = 4
 """Time of the server's last client request."""
-ALIVE_AT: Final = 4
+ALIVE_AT: Final = 5
 """Time of the last heartbeat from the server's event loop."""
 
 _WORDS_BYTES: Final = 64

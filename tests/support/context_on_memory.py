@@ -37,7 +37,7 @@ from keycluster.cluster.schema.records import EMPTY_ROW, ONLY_ROW, Record, Table
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
+from keycluster.cluster.types import AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.wire.operations import Shape
 from keycluster.node.consensus.interface import MemberStatus, StateCache
 from keycluster.node.operations.framework.invocation import carry_out
@@ -139,6 +139,7 @@ class StillConsensus:
         self.state = state
         self.leader: NodeId | None = NodeId("node-a")
         self.serving = True
+        self.last_lease_expiry = Instant(0)
         self.time: ClusterTime | None = NOW
         self.settled_index = LogIndex(2**40)
 

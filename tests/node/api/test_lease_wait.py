@@ -3,11 +3,13 @@
 import pytest
 import trio
 
+from keycluster.cluster.types import Instant
 from keycluster.node.api.dispatch import NOT_SERVING_TEXT
-from keycluster.node.api.lease_wait import LEASE_WAIT_SECONDS, POLL_SECONDS, QUIET_SECONDS, LeaseWait
+from keycluster.node.api.lease_wait import LEASE_WAIT_SECONDS, POLL_SECONDS, LeaseWait
 from keycluster.node.api.limits import ServerLimits
-from tests.support.node.api.aws_clients import Response, connected
+from tests.support.node.api.aws_clients import Response, connected, http, sign
 from tests.support.node.api.region import Region
+from tests.support.simulations.region.quiet_region import in_region
 
 ELECTION_SECONDS = 0.6
 DATA_AND_READ = pytest.mark.parametrize(
@@ -33,6 +35,7 @@ async def elect(region: Region, meanwhile=lambda: None) -> None:
     await trio.sleep(ELECTION_SECONDS)
     meanwhile()
     region.applied.serving = True
+    region.applied.last_lease_expiry += 1
 
 
 @DATA_AND_READ
@@ -67,20 +70,40 @@ async def test_node_that_stays_without_a_lease_refuses_at_once(
         assert seconds == pytest.approx(expected, abs=2 * POLL_SECONDS)
 
 
-async def test_requests_wait_again_once_the_node_has_served(region: Region, autojump_clock, nursery) -> None:
-    assert (await timed(region))[0].status == 500
-    region.applied.serving = True
-    assert (await timed(region))[0].status == 200
-    region.applied.serving = False
-    nursery.start_soon(elect, region)
-    assert (await timed(region))[0].status == 200
-
-
 async def test_requests_wait_again_after_a_lease_that_none_of_them_saw(region: Region, autojump_clock, nursery) -> None:
     assert (await timed(region))[0].status == 500
-    await trio.sleep(QUIET_SECONDS + 1)
+    region.applied.last_lease_expiry += 1
     nursery.start_soon(elect, region)
     assert (await timed(region))[0].status == 200
+
+
+@pytest.mark.slow
+def test_every_process_waits_once_after_each_lease_although_no_request_saw_it() -> None:
+    async def body(region) -> None:
+        survivor, *others = region.nodes.values()
+        await region.until(lambda: len(survivor.servers) == 2)
+        await trio.sleep(1)
+        for _ in range(2):
+            for node in others:
+                node.pause()
+            await region.until(lambda: not survivor.serves)
+            assert [server.aws.waits_for_lease() for server in survivor.servers] == [True, True]
+            await trio.sleep(LEASE_WAIT_SECONDS)
+            assert [server.aws.waits_for_lease() for server in survivor.servers] == [False, False]
+            for node in others:
+                node.resume()
+            await region.until(lambda: survivor.serves)
+            await trio.sleep(0.1)
+
+    in_region(body, processes=2)
+
+
+async def test_pipelined_requests_are_refused_at_once(region: Region, autojump_clock) -> None:
+    async with connected(region) as client:
+        began = trio.current_time()
+        await client.raw.send(2 * http(sign("ListKeys")))
+        assert (await client.response()).status == 500
+        assert trio.current_time() - began < POLL_SECONDS
 
 
 async def test_request_is_authenticated_after_the_wait(region: Region, autojump_clock, nursery) -> None:
@@ -117,12 +140,31 @@ async def test_waiting_requests_count_as_buffered(autojump_clock, nursery, bytes
         assert region.aws_server.buffer_budget.unauthenticated_count == 0
 
 
+async def test_connection_that_is_evicted_as_the_wait_ends_leaves_nothing_buffered(autojump_clock) -> None:
+    region = Region(limits=ServerLimits(unauthenticated_max=1))
+    region.applied.serving = False
+    request = http(sign("ListKeys"))
+
+    async def end_after_the_eviction() -> None:
+        with trio.CancelScope(shield=True):
+            await trio.sleep(1)
+
+    region.aws_server.lease_wait.wait = end_after_the_eviction
+    async with connected(region) as client:
+        await client.raw.send(request + request[:50])
+        await trio.sleep(0.5)
+        assert region.aws_server.buffer_budget.count > 0
+        async with connected(region):
+            await trio.sleep(1)
+    assert region.aws_server.buffer_budget.count == 0
+
+
 async def test_only_one_of_the_waiting_requests_polls(autojump_clock) -> None:
     polls = []
     shared = LeaseWait(lambda: bool(polls.append(trio.current_time())))
     async with trio.open_nursery() as nursery:
         for _ in range(100):
-            assert shared.has_time_left()
+            assert shared.has_time_left(Instant(0))
             nursery.start_soon(shared.wait)
     assert 100 < len(polls) < 500 + 2 * LEASE_WAIT_SECONDS / POLL_SECONDS
 
@@ -141,7 +183,7 @@ async def test_all_requests_go_on_together_even_if_the_polling_one_was_cancelled
             await trio.lowlevel.checkpoint()
             autojump_clock.jump(0.001)
 
-    assert shared.has_time_left()
+    assert shared.has_time_left(Instant(0))
     for patience in (0.1, *50 * [10]):
         nursery.start_soon(request, patience)
         await trio.sleep(0.001)

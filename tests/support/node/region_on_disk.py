@@ -129,6 +129,8 @@ class RegionOnDisk:
     def leader(self) -> NodeId | None:
         return self.config.node
 
+    last_lease_expiry = 0
+
     def may_serve(self) -> bool:
         self.leases_missing -= 1
         return self.leases_missing < 0
