@@ -8,7 +8,7 @@ one frame.
 - An abandoned call keeps its number and counts as in flight until its response arrives or the connection closes,
   because the node is still working on it.
 - After a call has timed out in flight, calls that are still queued shortly before their deadlines fail without being
-  sent. Otherwise, in a lasting overload, every call would be sent too late.
+  sent, until the connection is idle. Otherwise, in a lasting overload, every call would be sent too late.
 - If a node is silent while calls are waiting, the client pings it, and drops the connection if there is no response. So
   a stopped process or a dropped route costs 1.5 seconds, not a whole timeout.
 """
@@ -59,6 +59,10 @@ class ConnectionLost(Exception):
     def __init__(self, reason: str, *, was_sent: bool) -> None:
         super().__init__(reason)
         self.was_sent = was_sent
+
+
+class NotSentInTime(DeadlineExceeded):
+    """A call was still queued when too little of its time was left."""
 
 
 class _PendingCall:
@@ -127,6 +131,8 @@ class Connection:
         if not self.is_open:
             raise ConnectionLost(self._lost, was_sent=False)
         call = _PendingCall(operation, body, request_id, deadline, self._new_event())
+        if not (self._in_flight or self._queue):  # Any overload is over, and its round trip is outdated.
+            self._missed_at = -math.inf
         self._queue.append(call)
         if self._writer_waits:
             self._wake_writer()
@@ -197,8 +203,9 @@ class Connection:
         requests: list[Request[Raw]] = []
         queue, in_flight, now = self._queue, self._in_flight, self._now()
         bytes_left = self.request_bytes_max + REQUEST_OVERHEAD_BYTES
-        room = min(REQUESTS_PER_BATCH, self._in_flight_max - len(in_flight))
-        is_overloaded = len(queue) > room and now - self._missed_at < OVERLOAD_ROUND_TRIPS * self._round_trip
+        free = self._in_flight_max - len(in_flight)
+        room = min(REQUESTS_PER_BATCH, free)
+        is_overloaded = len(queue) > free and now - self._missed_at < OVERLOAD_ROUND_TRIPS * self._round_trip
         too_late = now + ROUND_TRIPS_NEEDED * self._round_trip if is_overloaded else now
         while queue and len(requests) < room:
             call = queue[0]
@@ -210,7 +217,7 @@ class Connection:
                 break
             queue.popleft()
             if call.deadline <= too_late:  # In an overload or after a suspension. A late write could undo a newer one.
-                call.fail(DeadlineExceeded(f"{call.operation} could not be sent in time"))
+                call.fail(NotSentInTime(f"{call.operation} could not be sent within the timeout"))
                 continue
             call.number = number = self._next_number()
             in_flight[number] = call

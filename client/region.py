@@ -22,7 +22,7 @@ from anyio.abc import TaskGroup
 from msgspec import Raw
 
 from keycluster.client.calls import Operation, R, reading
-from keycluster.client.connection import Connection, ConnectionLost
+from keycluster.client.connection import Connection, ConnectionLost, NotSentInTime
 from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import Endpoints, NodeAddress, split_address
 from keycluster.client.environment import ClientEnvironment, Connect
@@ -286,7 +286,9 @@ class Region:
                         )
                     except ConnectionLost as lost:
                         tries.unanswered |= lost.was_sent
-                    except DeadlineExceeded:
+                    except DeadlineExceeded as late:
+                        if isinstance(late, NotSentInTime) and not tries.unanswered and tries.last_error is None:
+                            raise DeadlineExceeded(str(late)) from None
                         tries.unanswered = True
                         self._raise_outcome(tries, operation)
                     else:

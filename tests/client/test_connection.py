@@ -473,6 +473,18 @@ async def test_calls_still_succeed_in_a_lasting_overload(autojump_clock) -> None
     assert sum(outcomes) >= 0.9 * capacity
 
 
+async def test_burst_succeeds_after_the_node_has_stalled_once(autojump_clock, monkeypatch) -> None:
+    outcomes = []
+    async with calls_to_a_slow_node(outcomes) as (call, callers):
+        for seconds_a_request in (0.06, 0.001):  # The first burst's round trip exceeds the timeout.
+            outcomes.clear()
+            monkeypatch.setattr(SlowNodeStream, "SECONDS", seconds_a_request)
+            for _ in range(100):
+                callers.start_soon(call)
+            await anyio.sleep(3)
+    assert outcomes == 100 * [True]
+
+
 async def test_deadlines_of_many_calls_are_checked_in_few_passes(autojump_clock, monkeypatch) -> None:
     """Each pass reads all waiting calls, so one for each deadline would take quadratic time."""
     passes, outcomes, calls = [], [], 2_000
