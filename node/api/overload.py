@@ -79,17 +79,22 @@ class MissedDeadlines:
     """Decides which of one connection's requests have waited for too long to be executed.
 
     A request also waits unseen in the socket, for up to as long as the previous batch took. So after one has missed its
-    deadline, the others may wait for only half of theirs. Otherwise each result could reach its client too late.
+    deadline, others may wait for only half of theirs. Otherwise each result could reach its client too late. A miss
+    says nothing about deadlines that are more than twice as long.
     """
 
     def __init__(self) -> None:
+        self._missed_ms = 0  # The longest deadline that was missed recently.
         self._remembered_until = 0.0
 
     def deadline_ms_needed(self, *, came: float, now: float) -> int:
         """Returns the shortest deadline with which a request that arrived at `came` is still executed."""
-        return int((now - came) * (2_000 if now < self._remembered_until else 1_000))
+        waited_ms = int((now - came) * 1_000)
+        return max(waited_ms, 2 * min(waited_ms, self._missed_ms)) if now < self._remembered_until else waited_ms
 
     def note_refusal(self, deadline_ms: int, *, came: float, now: float) -> None:
         waited = now - came
-        if waited > LATE_SECONDS and deadline_ms < waited * 1_000 and now >= self._remembered_until:
-            self._remembered_until = now + MISS_WAITS * waited
+        if waited > LATE_SECONDS and deadline_ms < waited * 1_000:
+            if now >= self._remembered_until:
+                self._missed_ms, self._remembered_until = 0, now + MISS_WAITS * waited
+            self._missed_ms = max(self._missed_ms, deadline_ms)

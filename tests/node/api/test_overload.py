@@ -106,6 +106,13 @@ def test_requests_may_wait_for_their_whole_deadline_unless_one_has_just_missed_i
     missed = MissedDeadlines()
     assert missed.deadline_ms_needed(came=0, now=1) == 1_000
     missed.note_refusal(999, came=0, now=1)
-    assert missed.deadline_ms_needed(came=19, now=20) == 2_000
+    assert missed.deadline_ms_needed(came=19, now=20) == 1_998
     missed.note_refusal(1_500, came=19, now=20)
     assert missed.deadline_ms_needed(came=21, now=22) == 1_000
+
+
+def test_missed_deadline_does_not_shorten_much_longer_ones():
+    missed = MissedDeadlines()
+    missed.note_refusal(200, came=0, now=0.25)
+    assert missed.deadline_ms_needed(came=1, now=1.125) == 250
+    assert missed.deadline_ms_needed(came=1, now=1.75) == 750
