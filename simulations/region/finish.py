@@ -16,6 +16,7 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
@@ -78,8 +79,7 @@ async def demand_liveness(
     drain_s = DELIVER_S_MAX if any(node.is_stopping for node in kept) else 0  # The object store may hang.
     with trio.move_on_after(LIVENESS_S_MAX + drain_s) as waiting:
         await region.until(lambda: all(_keeps_serving(node) or node.name in region.removed for node in kept))
-    # After a gap in a strict archive, a new key can't be used until the leader has begun a new chain.
-    withheld_s = GAP_S if region.archive is not None and region.archive.strict else 0
+    withheld_s = GAP_S if _has_gap_in_strict_archive(region) else 0
     if waiting.cancelled_caught:
         region.checks.found(LIVENESS, f"only {names(kept)} are left, and not all serve: {_state_of(region)}")
     elif not await _proved(prove, seconds=PROOF_S_MAX + PROOF_S_MAX_EACH * len(rest) + withheld_s):
@@ -108,6 +108,16 @@ async def quiesce(nemesis: Nemesis, *, prove: Prove) -> None:
 def _keeps_serving(node: SimNode) -> bool:
     """A stopping node keeps its lease while it delivers its audit records, but has closed its ports."""
     return node.serves and not node.is_stopping
+
+
+def _has_gap_in_strict_archive(region: SimRegion) -> bool:
+    """Whether a node lacks the entries that continue the archive. If it leads, new keys wait for a new chain."""
+    view = region.view()
+    archive = None if view is None else load_archive(view)
+    if archive is None or not archive.is_strict or archive.chain is None:
+        return False
+    logs = (node.running.member.stores.log for node in region.up() if node.running is not None)
+    return any(log.first_index > archive.chain.end + 1 for log in logs)
 
 
 async def _proved(prove: Prove, *, seconds: float) -> bool:
