@@ -21,8 +21,10 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from keycluster.client.errors import NodeNotTrusted, NodesUnreachable, RequestTooLarge
-from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.errors import KmsError, ThrottlingException
 from keycluster.cluster.wire.operations import Shape
+from keycluster.node.audit.spool import FAILED_TEXT, HUNG_TEXT
+from keycluster.node.audit.spool_capacity import DISK_FULL_TEXT
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 
 Members: TypeAlias = dict[str, Any]
@@ -75,9 +77,16 @@ def failed(code: str = "") -> Outcome:
     return Outcome(OutcomeKind.FAILED, code=code)
 
 
+AUDIT_DISK: Final = "ThrottlingException (audit disk)"
+"""An operator's calls are throttled until the record of its login is on disk. Disk faults explain only this kind."""
+_AUDIT_DISK_TEXTS: Final = (FAILED_TEXT, HUNG_TEXT, DISK_FULL_TEXT)
+
+
 def outcome_of(error: Exception) -> Outcome:
     """Classifies an exception from a call: either an error response from a node or an error in the client itself."""
     if isinstance(error, KmsError):
+        if isinstance(error, ThrottlingException) and error.message.startswith(_AUDIT_DISK_TEXTS):
+            return failed(AUDIT_DISK)
         if error.retryable:
             return unknown(error.code) if error.may_be_made else failed(error.code)
         if error.message == NO_ROOM_TEXT:  # A full disk reveals nothing about the key.

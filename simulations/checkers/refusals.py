@@ -28,7 +28,7 @@ EXPIRED: Final = "ExpiredTokenException"
 
 NEVER_FAILS_BY: Final = frozenset({"NodeNotTrusted", "RequestTooLarge", "ThrottlingException"})
 """Errors that no injected fault can cause. Clients respect their connections' limits, and the clients of an account
-together use less than its share of a node."""
+together use less than its share of a node. Throttling by a faulty disk has its own code, `AUDIT_DISK`."""
 
 _OF_A_KEY: Final = frozenset({NOT_FOUND, KEY_DISABLED, INVALID_STATE})
 _OF_A_BLOB: Final = frozenset({ACCESS_DENIED, INCORRECT_KEY, INVALID_CIPHERTEXT})

@@ -18,8 +18,9 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.cluster.wire.operations import Shape
+from keycluster.node.audit.spool import FAILED_TEXT
 from keycluster.simulations.checkers.currency import check_currency
-from keycluster.simulations.checkers.history import NEVER, History, OutcomeKind
+from keycluster.simulations.checkers.history import AUDIT_DISK, NEVER, History, OutcomeKind
 from keycluster.simulations.checkers.partitions import RIGHTS_CHANGES
 from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload import access_steps, bursts, data_steps
@@ -46,6 +47,7 @@ EVERY_STEP = replace(
         (DisabledException("d"), OutcomeKind.REFUSED, "DisabledException"),
         (KeyUnavailableException("l"), OutcomeKind.FAILED, "KeyUnavailableException"),
         (ThrottlingException("t"), OutcomeKind.FAILED, "ThrottlingException"),
+        (ThrottlingException(f"{FAILED_TEXT} (Input/output error)"), OutcomeKind.FAILED, AUDIT_DISK),
         (NodesUnreachable("n"), OutcomeKind.FAILED, "NodesUnreachable"),
         (DependencyTimeoutException("s"), OutcomeKind.UNKNOWN, "DependencyTimeoutException"),
         (DeadlineExceeded("s"), OutcomeKind.UNKNOWN, "DeadlineExceeded"),
