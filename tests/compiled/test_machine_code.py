@@ -31,7 +31,7 @@ print(json.dumps([IS_COMPILED, report.trace_sha256, [failure.message for failure
 def python(checkout: Path, *arguments: str) -> str:
     environment = {**os.environ, "PYTHONPATH": str(checkout)}
     command = [sys.executable, "-P", "-c", *arguments]
-    return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, timeout=100, check=True).stdout
+    return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, timeout=300, check=True).stdout
 
 
 def test_all_of_it_is_compiled_or_nothing() -> None:
@@ -48,6 +48,7 @@ def test_a_node_needs_nothing_of_the_compiler() -> None:
 
 
 @compiled_only
+@pytest.mark.timeout(600)  # Two runs, which take up to 30 s each on a slow core of their own.
 @pytest.mark.parametrize("seed", range(1, 31 if FULL else 6))
 def test_a_simulated_region_has_the_interpreters_trace(seed: int) -> None:
     """The run has crashes, pauses and broken connections, so requests are cancelled at many points."""
