@@ -84,6 +84,12 @@ class _PendingCall:
         self.ended = True
         self.done.set()
 
+    def time_out(self) -> None:
+        if self.number:
+            self.fail(DeadlineExceeded(f"no response to {self.operation} within the timeout"))
+        else:
+            self.fail(NotSentInTime(f"{self.operation} could not be sent within the timeout"))
+
 
 class Connection:
     """Multiplexes calls over one stream. While `run` is running, any number of tasks may call `ask`."""
@@ -217,7 +223,7 @@ class Connection:
                 break
             queue.popleft()
             if call.deadline <= too_late:  # In an overload or after a suspension. A late write could undo a newer one.
-                call.fail(NotSentInTime(f"{call.operation} could not be sent within the timeout"))
+                call.time_out()
                 continue
             call.number = number = self._next_number()
             in_flight[number] = call
@@ -292,7 +298,7 @@ class Connection:
                     if call.number and self._queue:
                         self._missed_at = now
                     self._give_up(call)
-                    call.fail(DeadlineExceeded(f"no response to {call.operation} within the timeout"))
+                    call.time_out()
             self._watch_at = math.inf
             next_deadline = min((call.deadline for call in waiting if not call.ended), default=None)
             if next_deadline is not None:

@@ -192,7 +192,7 @@ def test_call_is_not_sent_after_its_deadline(run: Run, region_of: RegionOf) -> N
 
             late, just_in_time, early = queue(-0.05), queue(0.0009), queue(10)
             requests = connection._next_batch()
-            assert isinstance(late.failure, errors.DeadlineExceeded)
+            assert isinstance(late.failure, connection_module.NotSentInTime)
             assert late.ended
             assert [request.id for request in requests] == [just_in_time.number, early.number]
             assert requests[0].deadline_ms == 1
@@ -273,6 +273,24 @@ def test_call_cancelled_before_it_was_sent_is_not_sent(run: Run, region_of: Regi
                 await until(lambda: node.held)
                 with anyio.move_on_after(0.05):
                     await client.create_key()
+                node.handler = echo
+                await node.release()
+            await encrypt_many(client, 1)
+            assert [request.operation for request in node.requests] == ["Encrypt", "Encrypt"]
+
+    run(body)
+
+
+def test_write_that_times_out_in_the_queue_is_known_to_be_unsent(run: Run, region_of: RegionOf) -> None:
+    async def body() -> None:
+        async with region_of(1) as region, region.client(in_flight_max=1) as client:
+            node = region.nodes[0]
+            node.handler = hold
+            async with anyio.create_task_group() as group:
+                group.start_soon(encrypt_many, client, 1)
+                await until(lambda: node.held)
+                with pytest.raises(errors.DeadlineExceeded, match=r"^CreateKey could not be sent within the timeout$"):
+                    await client.create_key(timeout=0.2)
                 node.handler = echo
                 await node.release()
             await encrypt_many(client, 1)
