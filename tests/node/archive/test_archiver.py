@@ -19,20 +19,12 @@ from keycluster.node.archive.plan import Until
 from keycluster.node.archive.rehearsal import rehearse
 from keycluster.node.backup import format as backup_format
 from keycluster.node.backup import producer
-from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
 from keycluster.simulations.region.majority_lost import go_on
-from tests.support.node.archive_scene import ALONE, assert_no_gap, expect_error, play, soon
+from tests.support.node.archive_scene import ALONE, SHORT_LOG, assert_no_gap, expect_error, play, shorten_logs, soon
 
 pytestmark = pytest.mark.slow
-
-SHORT_LOG = LogRetention(kept=2, kept_longest=40, slack=2)
-
-
-def shorten_logs(scene):
-    for node in scene.region.up():
-        node.retention = node.running.member.driver.retention = SHORT_LOG
 
 
 def test_an_idle_region_writes_one_segment_an_hour(monkeypatch):

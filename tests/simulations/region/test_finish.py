@@ -1,5 +1,6 @@
 """The checks on a region at the end of a run."""
 
+import random
 from functools import partial
 
 import pytest
@@ -9,12 +10,14 @@ from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.consensus import proposals
 from keycluster.simulations.region import finish
+from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.faults.nemesis import Nemesis
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import run
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 from keycluster.simulations.trace import Trace
+from tests.support.node.archive_scene import play, shorten_logs
 from tests.support.simulations.region.quiet_region import in_region
 
 
@@ -33,6 +36,52 @@ def test_node_that_knows_no_leader_must_not_hold_clients_up(monkeypatch: pytest.
     failures = [failure for seed in seeds for failure in _report(seed).failures]
     assert {failure.checker for failure in failures} == {"liveness"}
     assert all("no write returns" in failure.message for failure in failures)
+
+
+async def _demand_liveness_of_all(region: SimRegion, prove: finish.Prove) -> None:
+    nemesis = Nemesis(region, strikes={}, trace=Trace())
+    await finish.demand_liveness(nemesis, random.Random(1), prove=prove, kept=list(region.nodes.values()))
+
+
+@pytest.mark.slow
+def test_write_is_tried_only_after_a_stopping_node_has_restarted() -> None:
+    """The node still has its lease, but its restart would use up the time for the write."""
+
+    async def body(region: SimRegion) -> None:
+        node, lives_at_write = region.nodes[NodeId("n1")], []
+
+        async def prove() -> bool:
+            lives_at_write.append(node.lives)
+            return True
+
+        lives = node.lives
+        node.stop()
+        await _demand_liveness_of_all(region, prove)
+        assert (lives_at_write, region.checks.failures) == ([lives + 1], [])
+
+    in_region(body)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("strict", "has_gap"), [(True, True), (True, False), (False, True)])
+def test_write_gets_more_time_only_if_a_strict_archive_has_a_gap(strict: bool, has_gap: bool) -> None:
+    async def body(scene) -> None:
+        async def prove() -> bool:
+            await trio.sleep(finish.PROOF_S_MAX + 1)
+            return True
+
+        key_id = await scene.caught_up()
+        if has_gap:
+            shorten_logs(scene)
+            scene.store.outage = Outage.REFUSES
+            for number in range(60):
+                await scene.client.update_key_description(key_id=key_id, description=str(number))
+        await _demand_liveness_of_all(scene.region, prove)
+        failures = scene.region.checks.failures
+        assert ["no write returns" in failure.message for failure in failures] == ([] if strict and has_gap else [True])
+        failures.clear()
+
+    play(body, strict=strict)
 
 
 def _is_gone(region: SimRegion, name: NodeId) -> bool:

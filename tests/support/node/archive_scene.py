@@ -15,6 +15,7 @@ from keycluster.node.archive.plan import Until
 from keycluster.node.archive.timeline import find_timelines
 from keycluster.node.archive.verification import verify_timeline
 from keycluster.node.config import ArchiveConfig
+from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.simulations.region.archive import RecoveryKeys, hash_of_state
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.objects import ARCHIVE
@@ -24,6 +25,12 @@ from tests.support.simulations.region.quiet_region import in_region
 from tests.support.waiting import until
 
 ALONE = RegionShape(voters=1)
+SHORT_LOG = LogRetention(kept=2, kept_longest=40, slack=2)
+
+
+def shorten_logs(scene):
+    for node in scene.region.up():
+        node.retention = node.running.member.driver.retention = SHORT_LOG
 
 
 def relative(name):
