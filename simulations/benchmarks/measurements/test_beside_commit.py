@@ -1,10 +1,13 @@
 """Measures the data plane at this checkout and at an earlier commit in turns, to show the effect of a change."""
 
+import math
 import os
+import selectors
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, chdir
 from pathlib import Path
-from statistics import median
+from statistics import mean, stdev
 from unittest.mock import patch
 
 import msgspec
@@ -13,16 +16,17 @@ import pytest
 from keycluster import SyncKeyClient
 from keycluster.client.endpoints import Credentials
 from keycluster.cluster.wire.operations import DecryptRequest, EncryptRequest, GenerateDataKeyRequest
-from keycluster.simulations.benchmarks.light import Load, connect, count_frame_replies, count_http_responses, drive
+from keycluster.simulations.benchmarks.light import Connection, connect, count_frame_replies, count_http_responses
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, aws_request, logged_in, native_frame
 from tests.support.released import unpack
 
 COMMIT = os.environ.get("KEYCLUSTER_BESIDE")
 pytestmark = pytest.mark.skipif(not COMMIT, reason="a measurement: KEYCLUSTER_BESIDE=COMMIT")
-ROUNDS = 40
-SECONDS = 0.35
-"""The duration of one measurement. It is short, because a shared machine's speed changes within seconds."""
+CALLS_A_ROUND = 256
+"""A round is this short because a shared machine's speed can halve within half a second."""
+BLOCKS, ROUNDS_A_BLOCK = 20, 24
+STUDENT_T = 2.09  # For a 95 % confidence interval of the mean of 20 blocks.
 RATE_MIN = 0.97
 
 
@@ -48,30 +52,60 @@ def request_with_new_key(node: Region, operation: str) -> msgspec.Struct:
     }[operation]
 
 
-def a_round(node: Region, operation: str, request: msgspec.Struct, api: str, connections: int) -> tuple[float, float]:
-    """Returns the calls per second, and the node's CPU time per call."""
-    address, pid, endpoints = node.first_node()[api].removeprefix("http://"), node.first_node()["pid"], node.endpoints()
-    secrets = endpoints["access_key_id"], endpoints["secret_access_key"]
-    if api == "aws":
-        unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets))
-        count, sockets = count_http_responses, [connect(address, tls=False) for _ in range(connections)]
-    else:
-        unit = native_frame(operation, request)
-        count, sockets = count_frame_replies, [logged_in(address, *secrets) for _ in range(connections)]
-    used = processor_seconds(pid)
-    rate = drive(Load(unit, count, in_flight=1, seconds=SECONDS, warm_up_seconds=0), sockets)
-    used = processor_seconds(pid) - used
-    for one in sockets:
-        one.close()
-    return rate, used / SECONDS / rate
+class ClosedLoop:
+    """Kept connections to one node, each with one request in flight during a round."""
+
+    def __init__(self, node: Region, operation: str, api: str, connections: int, stack: ExitStack) -> None:
+        request, endpoints = request_with_new_key(node, operation), node.endpoints()
+        address, self._pid = node.first_node()[api].removeprefix("http://"), node.first_node()["pid"]
+        secrets = endpoints["access_key_id"], endpoints["secret_access_key"]
+        if api == "aws":
+            self._unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets))
+            count, sockets = count_http_responses, [connect(address, tls=False) for _ in range(connections)]
+        else:
+            self._unit = native_frame(operation, request)
+            count, sockets = count_frame_replies, [logged_in(address, *secrets) for _ in range(connections)]
+        self._connections = [Connection(stack.enter_context(one), count) for one in sockets]
+        self._selector = stack.enter_context(selectors.DefaultSelector())
+        for connection in self._connections:
+            self._selector.register(connection.socket, selectors.EVENT_READ, connection)
+
+    def a_round(self) -> tuple[float, float]:
+        """Returns the seconds that `CALLS_A_ROUND` calls take, and the node's CPU time for them."""
+        began, used = time.perf_counter(), processor_seconds(self._pid)
+        for connection in self._connections:
+            connection.send(self._unit)
+        unsent, unanswered = CALLS_A_ROUND - len(self._connections), CALLS_A_ROUND
+        while unanswered:
+            ready = self._selector.select(timeout=10)
+            assert ready, "the node doesn't respond"
+            for key, _ in ready:
+                if key.data.receive():
+                    unanswered -= 1
+                    if unsent:
+                        unsent -= 1
+                        key.data.send(self._unit)
+        return time.perf_counter() - began, processor_seconds(self._pid) - used
+
+
+def a_block(earlier: ClosedLoop, today: ClosedLoop) -> tuple[float, ...]:
+    """Returns the logarithms of today's total time and CPU time over the earlier commit's."""
+    taken: dict[ClosedLoop, list[tuple[float, float]]] = {earlier: [], today: []}
+    for number in range(ROUNDS_A_BLOCK):
+        for load in (earlier, today) if number % 2 else (today, earlier):
+            taken[load].append(load.a_round())
+    before, now = (map(sum, zip(*rounds, strict=True)) for rounds in taken.values())
+    return tuple(math.log(new / old) for old, new in zip(before, now, strict=True))
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey"])
 @pytest.mark.parametrize(("api", "connections"), [("aws", 16), ("native", 64)])
 def test_the_rate_is_as_before(nodes: list[Region], operation: str, api: str, connections: int) -> None:
-    loads = [(node, operation, request_with_new_key(node, operation)) for node in nodes]
-    rounds = [[a_round(*load, api, connections) for load in loads] for _ in range(ROUNDS)]
-    rate, used = (median(today[figure] / earlier[figure] for earlier, today in rounds) for figure in (0, 1))
-    print(f"\n{operation}, {api} API, against {COMMIT}: {rate:.3f} of the rate, {used:.3f} of the CPU time")
+    with ExitStack() as stack:
+        loads = [ClosedLoop(node, operation, api, connections, stack) for node in nodes]
+        times, cpu_times = zip(*(a_block(*loads) for _ in range(BLOCKS)), strict=True)
+    rate, error = math.exp(-mean(times)), STUDENT_T * stdev(times) / math.sqrt(BLOCKS)
+    print(f"\n{operation}, {api} API, against {COMMIT}: {rate:.3f} ± {rate * error:.3f} of the rate, ", end="")
+    print(f"{math.exp(mean(cpu_times)):.3f} of the CPU time")
     assert rate >= RATE_MIN
