@@ -10,6 +10,7 @@ Every `prepare` stores policies that no node has seen, so the first `send` after
 
 import json
 import os
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -140,8 +141,13 @@ def document_of(kind: PolicyKind, statements: list[Statement], principal: Any, l
 
 
 def session_tags(shape: Shape) -> dict[str, str]:
-    """Returns as much of a shape's encryption context as fits into session tags."""
-    return dict(islice({name.lower(): value[:256] for name, value in shape.context.items()}.items(), 50))
+    """Returns as much of a shape's encryption context as fits into session tags, in the characters that they allow."""
+
+    def allowed(text: str) -> str:
+        return re.sub(r"[^\w .:/=+@-]", "a", text)
+
+    tags = {allowed(name.lower()): allowed(value[:256]) for name, value in shape.context.items()}
+    return dict(islice(tags.items(), 50))
 
 
 @cache
