@@ -3,7 +3,7 @@
 KeyclusterError
 ├── KmsError                 an error response, with AWS's name (cluster/wire/errors.py): NotFoundException, …
 └── KeyClientError           an error detected by the client
-    ├── DeadlineExceeded     no response within the timeout (also a TimeoutError); a write may have taken effect
+    ├── DeadlineExceeded     no response within the timeout (also a TimeoutError); a sent write may have taken effect
     ├── NodesUnreachable     no node was reachable within the timeout (also a ConnectionError)
     ├── RequestTooLarge      the request exceeds the frame size (also a ValueError); nothing was sent
     ├── NodeNotTrusted       no node passed authentication; nothing was sent
@@ -93,7 +93,8 @@ class KeyClientError(KeyclusterError):
 class DeadlineExceeded(KeyClientError, TimeoutError):
     """No response arrived within the timeout. A write may have taken effect, or still may.
 
-    Calling the method again uses a new request id and counts as a second write, so check the state first.
+    Calling the method again uses a new request id and counts as a second write, so check the state first. If
+    the message says that the call could not be sent, it had no effect.
     """
 
 

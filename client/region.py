@@ -287,9 +287,9 @@ class Region:
                     except ConnectionLost as lost:
                         tries.unanswered |= lost.was_sent
                     except DeadlineExceeded as late:
-                        if isinstance(late, NotSentInTime) and not tries.unanswered and tries.last_error is None:
+                        tries.unanswered |= not isinstance(late, NotSentInTime)
+                        if not tries.unanswered and tries.last_error is None:
                             raise DeadlineExceeded(str(late)) from None
-                        tries.unanswered = True
                         self._raise_outcome(tries, operation)
                     else:
                         if not reply.failed:

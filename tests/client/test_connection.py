@@ -299,6 +299,38 @@ def test_write_that_times_out_in_the_queue_is_known_to_be_unsent(run: Run, regio
     run(body)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("was_refused", [True, False], ids=["refused", "lost"])
+def test_retry_that_times_out_in_the_queue_has_the_first_attempts_outcome(
+    run: Run, region_of: RegionOf, was_refused: bool
+) -> None:
+    """The second node's connection is full, so the write never gets there."""
+
+    async def body() -> None:
+        async with region_of(2) as region, region.client(in_flight_max=1) as client:
+            first, second = region.nodes
+            first.handler = (lambda request: errors.KeyUnavailableException("no lease")) if was_refused else hold
+            second.handler = hold
+
+            async def write() -> None:
+                error = errors.KeyUnavailableException if was_refused else errors.DeadlineExceeded
+                with pytest.raises(error, match="no lease" if was_refused else "may have taken effect"):
+                    await client.create_key(timeout=0.4)
+
+            async with anyio.create_task_group() as blocker:
+                blocker.start_soon(encrypt_many, client.at("node-2"), 1)
+                await until(lambda: second.held)
+                async with anyio.create_task_group() as writer:
+                    writer.start_soon(write)
+                    if not was_refused:
+                        await until(lambda: first.held)
+                        await first.hang_up()
+                await second.release()
+            assert [[one.operation for one in node.requests] for node in region.nodes] == [["CreateKey"], ["Encrypt"]]
+
+    run(body)
+
+
 def test_given_up_calls_count_as_in_flight_until_answered(run: Run, region_of: RegionOf) -> None:
     """Timed-out calls still load the node, so they count towards the limit."""
 
@@ -501,6 +533,20 @@ async def test_burst_succeeds_after_the_node_has_stalled_once(autojump_clock, mo
                 callers.start_soon(call)
             await anyio.sleep(3)
     assert outcomes == 100 * [True]
+
+
+@pytest.mark.parametrize(("free_batches", "is_sent"), [(2, True), (1, False)])
+async def test_late_calls_are_dropped_after_a_miss_only_if_they_exceed_the_limit(free_batches, is_sent) -> None:
+    """A queue that is longer than a frame, but fits in flight, is no overload."""
+    limit, stream = free_batches * frames.REQUESTS_PER_BATCH, SlowNodeStream()
+    welcome = frames.Welcome(bytes(32), frames.FRAME_BYTES_MAX, limit)
+    connection = connection_module.Connection(stream, welcome, current_runtime(), in_flight_max=limit)
+    now = anyio.current_time()
+    connection._missed_at, connection._round_trip = now, 100
+    for _ in range(2 * frames.REQUESTS_PER_BATCH):
+        connection._queue.append(connection_module._PendingCall("Encrypt", EMPTY, None, now + 100, anyio.Event()))
+    assert bool(connection._next_batch()) == is_sent
+    await stream.aclose()
 
 
 async def test_deadlines_of_many_calls_are_checked_in_few_passes(autojump_clock, monkeypatch) -> None:
