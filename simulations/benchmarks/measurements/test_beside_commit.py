@@ -25,7 +25,8 @@ COMMIT = os.environ.get("KEYCLUSTER_BESIDE")
 pytestmark = pytest.mark.skipif(not COMMIT, reason="a measurement: KEYCLUSTER_BESIDE=COMMIT")
 CALLS_A_ROUND = 256
 """A round is this short because a shared machine's speed can halve within half a second."""
-BLOCKS, ROUNDS_A_BLOCK = 20, 24
+ROUNDS = int(os.environ.get("KEYCLUSTER_ROUNDS", "480"))
+BLOCKS = 20
 STUDENT_T = 2.09  # For a 95 % confidence interval of the mean of 20 blocks.
 RATE_MIN = 0.97
 
@@ -91,14 +92,14 @@ class ClosedLoop:
 def a_block(earlier: ClosedLoop, today: ClosedLoop) -> tuple[float, ...]:
     """Returns the logarithms of today's total time and CPU time over the earlier commit's."""
     taken: dict[ClosedLoop, list[tuple[float, float]]] = {earlier: [], today: []}
-    for number in range(ROUNDS_A_BLOCK):
+    for number in range(ROUNDS // BLOCKS):
         for load in (earlier, today) if number % 2 else (today, earlier):
             taken[load].append(load.a_round())
     before, now = (map(sum, zip(*rounds, strict=True)) for rounds in taken.values())
     return tuple(math.log(new / old) for old, new in zip(before, now, strict=True))
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(120 + ROUNDS)
 @pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey"])
 @pytest.mark.parametrize(("api", "connections"), [("aws", 16), ("native", 64)])
 def test_the_rate_is_as_before(nodes: list[Region], operation: str, api: str, connections: int) -> None:
