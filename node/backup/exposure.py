@@ -18,10 +18,11 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex
 from keycluster.cluster.wire.admin import BackupExposure
+from keycluster.node.pacing import Pacer
 
 PAGE_KEYS: Final = 64
 PAUSE_S: Final = 0.025
-"""The pause after each page. It limits the tracker to about 2,500 written keys a second, however many there are."""
+"""The shortest pause after a page. It limits the tracker to about 2,500 written keys a second."""
 DELAY_S: Final = 3.0
 """The time for which a written key is left unread, so that the archive can get it first."""
 RECOUNT_S: Final = 600.0
@@ -148,7 +149,7 @@ class ExposureTracker:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
-        recount_at = trio.current_time()
+        recount_at, pacer = trio.current_time(), Pacer(PAUSE_S)
         while True:
             self._woken = trio.Event()
             upto = self._view.applied_index
@@ -157,8 +158,11 @@ class ExposureTracker:
             if self._is_approximate and trio.current_time() >= recount_at:
                 self._begin_scan(self._approximation())
             is_scanning = self._cursor is not None
-            while self._step(upto):
-                await trio.sleep(PAUSE_S)
+            while True:
+                with pacer:
+                    if not self._step(upto):
+                        break
+                await pacer.pause()
                 if self._cursor is not None:  # Unread keys must not pile up during a long scan.
                     upto = self._view.applied_index
             if is_scanning:

@@ -15,10 +15,11 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.multi_region.records import ROW_PREFIX
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.node.multi_region.problems import Cause, Problem, problems_of
+from keycluster.node.pacing import Pacer
 
 PAGE_KEYS: Final = 32
 PAUSE_S: Final = 0.02
-"""The pause after each page, which keeps the event loop mostly free."""
+"""The shortest pause after a page."""
 DELAY_S: Final = 1.0
 """The time for which writes are collected, because one replication writes a key several times."""
 WRITTEN_MAX: Final = 50_000
@@ -93,13 +94,17 @@ class ProblemMonitor:
             after = page[-1][0]
 
     async def _check(self, rows: Iterable[bytes]) -> None:
-        remaining = iter(sorted(rows))
+        remaining, pacer = iter(sorted(rows)), Pacer(PAUSE_S)
         while page := list(islice(remaining, PAGE_KEYS)):
-            for affected in self._keys.values():
-                affected.difference_update(page)
-            for row in page:
-                key = load(self._view, Table.KEYS, row, KeyRecord)
-                for problem in () if key is None else problems_of(self._view, key):
-                    self._keys.setdefault(problem, set()).add(row)
-            self._keys = {problem: affected for problem, affected in self._keys.items() if affected}
-            await trio.sleep(PAUSE_S)
+            with pacer:
+                self._check_page(page)
+            await pacer.pause()
+
+    def _check_page(self, page: list[bytes]) -> None:
+        for affected in self._keys.values():
+            affected.difference_update(page)
+        for row in page:
+            key = load(self._view, Table.KEYS, row, KeyRecord)
+            for problem in () if key is None else problems_of(self._view, key):
+                self._keys.setdefault(problem, set()).add(row)
+        self._keys = {problem: affected for problem, affected in self._keys.items() if affected}

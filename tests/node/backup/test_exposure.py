@@ -144,6 +144,22 @@ async def test_the_count_is_unknown_during_the_first_scan_and_an_idle_node_reads
     assert region.reported() == region.expected()
 
 
+async def test_a_slow_node_spends_a_quarter_of_its_time_on_the_scan(monkeypatch, nursery, autojump_clock):
+    region, step, began = Region(), ExposureTracker._step, []
+    for _ in range(3 * exposure.PAGE_KEYS):
+        region.create()
+
+    def slow_step(tracker, upto):
+        began.append(trio.current_time())
+        autojump_clock.jump(1)
+        return step(tracker, upto)
+
+    monkeypatch.setattr(ExposureTracker, "_step", slow_step)
+    await nursery.start(region.tracker.run)
+    await trio.sleep(60)
+    assert began[2] - began[0] == pytest.approx(8)
+
+
 async def test_a_key_that_is_archived_in_time_is_never_read(nursery, autojump_clock):
     region = Region()
     await nursery.start(region.tracker.run)
