@@ -83,7 +83,8 @@ def test_without_the_extra_both_commands_say_how_to_get_it(monkeypatch, capsys):
 def test_devs_link_starts_the_console_and_logs_in_once(tmp_path):
     with dev_region(tmp_path / "region", "--nodes", "1", "--regions", "us-east-1,eu-west-1") as region:
         deadline = time.monotonic() + 60
-        while not (link := re.search(r"(http://\S+)/login/link\?code=(\S+)\n", region.says())):
+        output = region.folder.with_suffix(".log")
+        while not (link := re.search(r"(http://\S+)/login/link\?code=(\S+)\n", output.read_text())):
             assert time.monotonic() < deadline
             time.sleep(0.02)
         log = region.folder / "console.log"

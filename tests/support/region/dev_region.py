@@ -5,6 +5,7 @@ No process outlives its test: nodes exit with `dev` (PDEATHSIG), and `dev` is st
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -157,11 +158,10 @@ class DevRegion:
         return self
 
     def says(self) -> str:
-        """Returns the output of `dev` and its nodes, for assertion messages."""
+        """Returns the output of `dev` and its nodes, for assertion messages, without the console's login code."""
         logs = [self.folder.with_suffix(".log"), *sorted(self.folder.glob("*/*/node.log"))]
-        return "\n".join(
-            f"--- {path.name} {path.parent.name}\n{path.read_text()[-2000:]}" for path in logs if path.exists()
-        )
+        texts = ((path, re.sub(r"\?code=\S+", "?code=…", path.read_text())) for path in logs if path.exists())
+        return "\n".join(f"--- {path.name} {path.parent.name}\n{text[-2000:]}" for path, text in texts)
 
     def read(self) -> dict[str, Any]:
         """The endpoints file's content."""
