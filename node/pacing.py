@@ -1,28 +1,35 @@
-"""Pauses between the pages of a background scan that runs on the event loop."""
+"""Keeps the background scans on an event loop to a quarter of its time, all of them together.
 
+With fixed pauses, a node that is short of CPU time would spend most of it on scans, and miss elections and leases.
+"""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import trio
 
 PAUSE_FACTOR: Final = 3
+PAUSE_S_MAX: Final = 2.0
+"""A page's time includes any freeze of the process. This is also well below the timeout of a link's calls."""
+
+_paused_until = trio.lowlevel.RunVar[float]("scans are paused until", default=-math.inf)
 
 
-class Pacer:
-    """Keeps a scan to a quarter of the event loop's time. Each page's work goes into a `with` block.
+@contextmanager
+def scan_page() -> Iterator[None]:
+    """Counts the block's time as a scan's work. The block must not await."""
+    began = trio.current_time()
+    try:
+        yield
+    finally:
+        now = trio.current_time()
+        until = max(_paused_until.get(), began) + (1 + PAUSE_FACTOR) * (now - began)
+        _paused_until.set(min(until, now + PAUSE_S_MAX))
 
-    With a fixed pause, a node that is short of CPU time would spend nearly all of it on the scan, and miss elections
-    and leases.
-    """
 
-    def __init__(self, shortest_pause_s: float) -> None:
-        self._shortest_pause_s = shortest_pause_s
-        self._began = self._page_s = 0.0
-
-    def __enter__(self) -> None:
-        self._began = trio.current_time()
-
-    def __exit__(self, *_: object) -> None:
-        self._page_s = trio.current_time() - self._began
-
-    async def pause(self) -> None:
-        await trio.sleep(max(self._shortest_pause_s, PAUSE_FACTOR * self._page_s))
+async def pause_scan(shortest_s: float = 0.0) -> None:
+    """Waits until the pages so far have had their pauses. It doesn't yield to other tasks if there is no wait."""
+    if (seconds := max(shortest_s, _paused_until.get() - trio.current_time())) > 0:
+        await trio.sleep(seconds)

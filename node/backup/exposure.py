@@ -18,7 +18,7 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex
 from keycluster.cluster.wire.admin import BackupExposure
-from keycluster.node.pacing import Pacer
+from keycluster.node.pacing import pause_scan, scan_page
 
 PAGE_KEYS: Final = 64
 PAUSE_S: Final = 0.025
@@ -149,7 +149,7 @@ class ExposureTracker:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
-        recount_at, pacer = trio.current_time(), Pacer(PAUSE_S)
+        recount_at = trio.current_time()
         while True:
             self._woken = trio.Event()
             upto = self._view.applied_index
@@ -159,10 +159,10 @@ class ExposureTracker:
                 self._begin_scan(self._approximation())
             is_scanning = self._cursor is not None
             while True:
-                with pacer:
+                with scan_page():
                     if not self._step(upto):
                         break
-                await pacer.pause()
+                await pause_scan(PAUSE_S)
                 if self._cursor is not None:  # Unread keys must not pile up during a long scan.
                     upto = self._view.applied_index
             if is_scanning:

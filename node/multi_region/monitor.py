@@ -15,7 +15,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.multi_region.records import ROW_PREFIX
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.node.multi_region.problems import Cause, Problem, problems_of
-from keycluster.node.pacing import Pacer
+from keycluster.node.pacing import pause_scan, scan_page
 
 PAGE_KEYS: Final = 32
 PAUSE_S: Final = 0.02
@@ -94,11 +94,11 @@ class ProblemMonitor:
             after = page[-1][0]
 
     async def _check(self, rows: Iterable[bytes]) -> None:
-        remaining, pacer = iter(sorted(rows)), Pacer(PAUSE_S)
+        remaining = iter(sorted(rows))
         while page := list(islice(remaining, PAGE_KEYS)):
-            with pacer:
+            with scan_page():
                 self._check_page(page)
-            await pacer.pause()
+            await pause_scan(PAUSE_S)
 
     def _check_page(self, page: list[bytes]) -> None:
         for affected in self._keys.values():

@@ -34,6 +34,7 @@ from keycluster.node.links.keys import OpenLink
 from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.comparison import differences
 from keycluster.node.multi_region.messages import Compare, Exchange, KeyMessage, ListKeys
+from keycluster.node.pacing import pause_scan, scan_page
 
 WRITES_A_SECOND: Final = 500
 """The rate limit on the commands that one linked region causes, for each process and direction."""
@@ -58,7 +59,10 @@ class KeyReceiver:
         if isinstance(request, ListKeys):
             return messages.encode(messages.key_list(view, link.record, link.peer, request.after))
         if isinstance(request, Compare) and region_version(view) >= roster.SINCE:
-            return messages.encode(differences(view, link.record, link.peer, request))
+            with scan_page():
+                found = differences(view, link.record, link.peer, request)
+            await pause_scan()  # The other region may be much faster.
+            return messages.encode(found)
         if not isinstance(request, Exchange) or any(one.materials or one.refusal for one in request.keys):
             raise ValidationException("The message about multi-Region keys is not a request")
         errors = await self.merge(link, request.keys, [LogIndex(0)] * len(request.keys))

@@ -37,7 +37,7 @@ from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.comparison import page_after
 from keycluster.node.multi_region.messages import KEYS_MAX, Differences, Exchange, KeyList, KeyMessage, ListKeys
 from keycluster.node.multi_region.receiver import KeyReceiver
-from keycluster.node.pacing import Pacer
+from keycluster.node.pacing import pause_scan, scan_page
 
 IDLE_S: Final = 60.0
 RETRY_S: Final = 2.0
@@ -45,7 +45,7 @@ RETRY_S: Final = 2.0
 COMPARE_EVERY_S: Final = 900.0
 COMPARE_RETRY_S: Final = 10.0
 COMPARE_PAUSE_S: Final = 0.02
-"""The shortest pause after a page, which keeps both event loops mostly free."""
+"""The shortest pause after a page."""
 
 T = TypeVar("T")
 
@@ -86,9 +86,8 @@ class KeyReplicator:
     async def _compare(self, channel: LinkChannel) -> bool:
         """Exchanges the keys that differ, unless they are queued anyway. Returns whether all of that succeeded."""
         view, link, after, has_succeeded = self._consensus.view, channel.link, "", True
-        pacer = Pacer(COMPARE_PAUSE_S)
         while True:
-            with pacer:
+            with scan_page():
                 page, found = page_after(view, link.record, link.peer, after), Differences(())
             if page.request.keys:
                 with suppress(ValidationException):  # With a region of version 3, only the outdated keys are known.
@@ -100,7 +99,7 @@ class KeyReplicator:
                 keys = keys[len(results) :]
             if not (after := page.next):
                 return has_succeeded
-            await pacer.pause()
+            await pause_scan(COMPARE_PAUSE_S)
 
     async def _send_queued(self, channel: LinkChannel) -> None:
         watcher, last = self._watcher(channel.region), AccountId("")

@@ -1,25 +1,47 @@
 """Background scans leave most of the event loop's time to other work, however slow the node is."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
+from keycluster.node.multi_region import messages, receiver
 from keycluster.node.multi_region.monitor import PAGE_KEYS, ProblemMonitor
-from keycluster.node.pacing import Pacer
+from keycluster.node.pacing import PAUSE_S_MAX, pause_scan, scan_page
 from tests.support.context_on_memory import MemoryState
 
 
-@pytest.mark.parametrize(("page_s", "pause_s"), [(0, 0.02), (0.005, 0.02), (0.2, 0.6)])
+@pytest.mark.parametrize(("page_s", "pause_s"), [(0, 0.02), (0.005, 0.02), (0.2, 0.6), (120, PAUSE_S_MAX)])
 async def test_pause_grows_with_the_time_that_a_page_took(autojump_clock, page_s, pause_s):
-    pacer = Pacer(0.02)
-    with pacer:
+    with scan_page():
         autojump_clock.jump(page_s)
-    await trio.sleep(10)  # A wait for another region isn't work.
-    began = trio.current_time()
-    await pacer.pause()
-    assert trio.current_time() - began == pytest.approx(pause_s)
+    await pause_scan(0.02)
+    assert trio.current_time() == pytest.approx(page_s + pause_s)
 
 
-async def test_slow_node_spends_a_quarter_of_its_time_on_checking_related_keys(monkeypatch, autojump_clock):
-    monkeypatch.setattr(ProblemMonitor, "_check_page", lambda *_: autojump_clock.jump(1))
+async def test_scans_share_a_quarter_of_the_time(autojump_clock):
+    async def scan():
+        for _ in range(10):
+            with scan_page():
+                autojump_clock.jump(0.1)
+            await pause_scan(0.02)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(scan)
+    assert trio.current_time() == pytest.approx(4 * 4)
+
+
+async def test_slow_node_paces_its_checks_of_related_keys(monkeypatch, autojump_clock):
+    monkeypatch.setattr(ProblemMonitor, "_check_page", lambda *_: autojump_clock.jump(0.25))
     await ProblemMonitor(MemoryState(), "here")._check(b"%d" % number for number in range(2 * PAGE_KEYS))
-    assert trio.current_time() == pytest.approx(8)
+    assert trio.current_time() == pytest.approx(2)
+
+
+async def test_slow_node_paces_another_regions_comparison(monkeypatch, autojump_clock):
+    monkeypatch.setattr(receiver, "region_version", lambda _: 4)
+    monkeypatch.setattr(receiver, "differences", lambda *_: autojump_clock.jump(0.25) or messages.Differences(()))
+    responder = receiver.KeyReceiver(node="n1", consensus=SimpleNamespace(view=None), keyring=None, entropy=None)
+    for _ in range(2):
+        await responder.respond(SimpleNamespace(record=None, peer=None), messages.encode(messages.Compare(())))
+    assert trio.current_time() == pytest.approx(2)

@@ -151,13 +151,13 @@ async def test_a_slow_node_spends_a_quarter_of_its_time_on_the_scan(monkeypatch,
 
     def slow_step(tracker, upto):
         began.append(trio.current_time())
-        autojump_clock.jump(1)
+        autojump_clock.jump(0.25)
         return step(tracker, upto)
 
     monkeypatch.setattr(ExposureTracker, "_step", slow_step)
     await nursery.start(region.tracker.run)
     await trio.sleep(60)
-    assert began[2] - began[0] == pytest.approx(8)
+    assert began[2] - began[0] == pytest.approx(2)
 
 
 async def test_a_key_that_is_archived_in_time_is_never_read(nursery, autojump_clock):
