@@ -104,6 +104,12 @@ def test_without_pyyaml_the_error_names_the_extra(read, monkeypatch):
         read(seed_text(AES))
 
 
+@pytest.mark.parametrize("code", ["00110000", "ffffffff"])
+def test_an_escape_beyond_unicode_is_refused(code):
+    with pytest.raises(ConfigError, match="out of range"):
+        local_kms.parse_local_kms(f'Keys: "\\U{code}"')
+
+
 VALID = seed_text(AES, aliases=[("alias/a", 1)])
 PIECES = ["\n", "  ", "- ", ": ", "[", "{", "&a ", "*a", "<<: ", "? ", "~", "!!int ", "!!map ", '"\\U', "\0", "---\n"]
 

@@ -105,6 +105,8 @@ def _load_yaml(text: str) -> object:
         mark = getattr(error, "problem_mark", None)
         place = "" if mark is None else f" at line {mark.line + 1}, column {mark.column + 1}"
         raise ConfigError(f"invalid or unsupported YAML{place}") from None
+    except (ValueError, OverflowError):  # PyYAML doesn't check the range of a \U escape.
+        raise ConfigError("invalid YAML: an escape sequence or a number is out of range") from None
     except RecursionError:
         raise ConfigError("the YAML is nested too deeply") from None
 
