@@ -1,4 +1,4 @@
-"""Keeps the background scans on an event loop to a quarter of its time, all of them together.
+"""Keeps the scans of keys that run on an event loop to a quarter of its time, all of them together.
 
 With fixed pauses, a node that is short of CPU time would spend most of it on scans, and miss elections and leases.
 """
