@@ -28,6 +28,7 @@ from keycluster.console.security import SecurityMiddleware, tokens_match
 from keycluster.console.sessions import Session, Sessions
 from keycluster.console.settings import Settings
 from keycluster.console.templating import static_files
+from keycluster.console.unread_body import DiscardUnreadBody
 
 REQUEST_S_MAX: Final = 60.0
 
@@ -71,7 +72,7 @@ def build_app(settings: Settings, sessions: Sessions, login: Login, reviews: Rev
     ]
     app = Starlette(routes=routes)
     app.state.reviews = reviews
-    return SecurityMiddleware(app, settings)
+    return DiscardUnreadBody(SecurityMiddleware(app, settings))
 
 
 async def _static(request: Request) -> Response:

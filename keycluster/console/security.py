@@ -41,9 +41,7 @@ class SecurityMiddleware:
                     headers.setdefault(name, value)
             await send(message)
 
-        if (rejection := self._rejection(scope)) is not None:
-            rejection.headers["Connection"] = "close"  # The server may close it, because the body stays unread.
-        await (rejection or self._app)(scope, receive, send_with_headers)
+        await (self._rejection(scope) or self._app)(scope, receive, send_with_headers)
 
     def _rejection(self, scope: Scope) -> Response | None:
         headers = Headers(scope=scope)
