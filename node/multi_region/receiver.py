@@ -1,6 +1,6 @@
 """Applies a linked region's messages, and responds to its requests. Material is in the clear only in memory here."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -57,12 +57,9 @@ class KeyReceiver:
         """The links' `Responder`. Raises KmsError."""
         request, view = messages.decode(payload), self._consensus.view
         if isinstance(request, ListKeys):
-            return messages.encode(messages.key_list(view, link.record, link.peer, request.after))
+            return await _paced(partial(messages.key_list, view, link.record, link.peer, request.after))
         if isinstance(request, Compare) and region_version(view) >= roster.SINCE:
-            with scan_page():
-                found = differences(view, link.record, link.peer, request)
-            await pause_scan()  # The other region may be much faster.
-            return messages.encode(found)
+            return await _paced(partial(differences, view, link.record, link.peer, request))
         if not isinstance(request, Exchange) or any(one.materials or one.refusal for one in request.keys):
             raise ValidationException("The message about multi-Region keys is not a request")
         errors = await self.merge(link, request.keys, [LogIndex(0)] * len(request.keys))
@@ -141,6 +138,14 @@ class KeyReceiver:
             return key_token(material, token_meta(key, shared.id), self._keyring, self._keyring.newest, self._entropy)
         except ValueError:
             raise ValidationException(f"Key material from region {link.region} doesn't fit its key") from None
+
+
+async def _paced(read_page: Callable[[], messages.Message]) -> bytes:
+    """Returns a page of another region's scan, encoded, after the page's pause. That region may be much faster."""
+    with scan_page():
+        page = read_page()
+    await pause_scan()
+    return messages.encode(page)
 
 
 def _binding(key: KeyRecord, backing_key_id: bytes) -> bytes:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from keycluster.node.multi_region import messages, receiver
+from keycluster.node.multi_region import messages, receiver, replicator
 from keycluster.node.multi_region.monitor import PAGE_KEYS, ProblemMonitor
 from keycluster.node.pacing import PAUSE_S_MAX, pause_scan, scan_page
 from tests.support.context_on_memory import MemoryState
@@ -38,10 +38,29 @@ async def test_slow_node_paces_its_checks_of_related_keys(monkeypatch, autojump_
     assert trio.current_time() == pytest.approx(2)
 
 
-async def test_slow_node_paces_another_regions_comparison(monkeypatch, autojump_clock):
+@pytest.mark.parametrize("message", [messages.Compare(()), messages.ListKeys("")], ids=["comparison", "key list"])
+async def test_slow_node_paces_another_regions_scan(monkeypatch, autojump_clock, message):
+    def slow_page(*_):
+        autojump_clock.jump(0.25)
+        return messages.Differences(())
+
     monkeypatch.setattr(receiver, "region_version", lambda _: 4)
-    monkeypatch.setattr(receiver, "differences", lambda *_: autojump_clock.jump(0.25) or messages.Differences(()))
+    monkeypatch.setattr(receiver, "differences", slow_page)
+    monkeypatch.setattr(messages, "key_list", slow_page)
     responder = receiver.KeyReceiver(node="n1", consensus=SimpleNamespace(view=None), keyring=None, entropy=None)
     for _ in range(2):
-        await responder.respond(SimpleNamespace(record=None, peer=None), messages.encode(messages.Compare(())))
+        await responder.respond(SimpleNamespace(record=None, peer=None), messages.encode(message))
     assert trio.current_time() == pytest.approx(2)
+
+
+async def test_slow_node_paces_its_own_comparison(monkeypatch, autojump_clock):
+    following = {"": "second", "second": "third", "third": ""}
+
+    def slow_page(view, link, peer, after):
+        autojump_clock.jump(0.25)
+        return SimpleNamespace(request=messages.Compare(()), to_exchange=lambda _: [], next=following[after])
+
+    monkeypatch.setattr(replicator, "page_after", slow_page)
+    sender = replicator.KeyReplicator(node="n1", consensus=SimpleNamespace(view=None), keyring=None, entropy=None)
+    assert await sender._compare(SimpleNamespace(link=SimpleNamespace(record=None, peer=None)))
+    assert trio.current_time() == pytest.approx(2.25)
