@@ -12,7 +12,7 @@ import trio
 
 PAUSE_FACTOR: Final = 3
 PAUSE_S_MAX: Final = 2.0
-"""A page's time includes any freeze of the process. This is also well below the timeout of a link's calls."""
+"""The longest pause for one page. Without it, a freeze during a page would stop all scans for three times as long."""
 
 _paused_until = trio.lowlevel.RunVar[float]("scans are paused until", default=-math.inf)
 
@@ -24,9 +24,8 @@ def scan_page() -> Iterator[None]:
     try:
         yield
     finally:
-        now = trio.current_time()
-        until = max(_paused_until.get(), began) + (1 + PAUSE_FACTOR) * (now - began)
-        _paused_until.set(min(until, now + PAUSE_S_MAX))
+        took = trio.current_time() - began
+        _paused_until.set(max(_paused_until.get(), began) + took + min(PAUSE_FACTOR * took, PAUSE_S_MAX))
 
 
 async def pause_scan(shortest_s: float = 0.0) -> None:

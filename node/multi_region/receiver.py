@@ -40,6 +40,8 @@ WRITES_A_SECOND: Final = 500
 """The rate limit on the commands that one linked region causes, for each process and direction."""
 WRITE_BYTES: Final = 4_096
 """A message counts as one more command for this many bytes."""
+PAGE_DELAY_S_MAX: Final = 2.0
+"""The longest delay of a response with a page of keys. It is well below the timeout of a link's calls."""
 BURST_S: Final = 1.0
 
 
@@ -141,10 +143,11 @@ class KeyReceiver:
 
 
 async def _paced(read_page: Callable[[], messages.Message]) -> bytes:
-    """Returns a page of another region's scan, encoded, after the page's pause. That region may be much faster."""
+    """Returns a page of another region's scan, encoded, after a pause that slows the scan to this node's pace."""
     with scan_page():
         page = read_page()
-    await pause_scan()
+    with trio.move_on_after(PAGE_DELAY_S_MAX):
+        await pause_scan()
     return messages.encode(page)
 
 

@@ -19,17 +19,18 @@ async def test_pause_grows_with_the_time_that_a_page_took(autojump_clock, page_s
     assert trio.current_time() == pytest.approx(page_s + pause_s)
 
 
-async def test_scans_share_a_quarter_of_the_time(autojump_clock):
+@pytest.mark.parametrize(("scans", "page_s"), [(4, 0.1), (8, 0.25)])
+async def test_scans_share_a_quarter_of_the_time(autojump_clock, scans, page_s):
     async def scan():
         for _ in range(10):
             with scan_page():
-                autojump_clock.jump(0.1)
+                autojump_clock.jump(page_s)
             await pause_scan(0.02)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(4):
+        for _ in range(scans):
             nursery.start_soon(scan)
-    assert trio.current_time() == pytest.approx(4 * 4)
+    assert trio.current_time() == pytest.approx(4 * scans * 10 * page_s)
 
 
 async def test_slow_node_paces_its_checks_of_related_keys(monkeypatch, autojump_clock):
@@ -51,6 +52,15 @@ async def test_slow_node_paces_another_regions_scan(monkeypatch, autojump_clock,
     for _ in range(2):
         await responder.respond(SimpleNamespace(record=None, peer=None), messages.encode(message))
     assert trio.current_time() == pytest.approx(2)
+
+
+async def test_other_scans_do_not_make_a_links_call_time_out(autojump_clock):
+    for _ in range(10):
+        with scan_page():
+            autojump_clock.jump(0.5)
+    began = trio.current_time()
+    await receiver._paced(lambda: messages.Differences(()))
+    assert trio.current_time() - began == pytest.approx(receiver.PAGE_DELAY_S_MAX)
 
 
 async def test_slow_node_paces_its_own_comparison(monkeypatch, autojump_clock):
