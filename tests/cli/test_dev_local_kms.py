@@ -106,8 +106,15 @@ def test_without_pyyaml_the_error_names_the_extra(read, monkeypatch):
 
 @pytest.mark.parametrize("code", ["00110000", "ffffffff"])
 def test_an_escape_beyond_unicode_is_refused(code):
-    with pytest.raises(ConfigError, match="out of range"):
+    with pytest.raises(ConfigError, match=r"line 1, column 10: .* out of range"):
         local_kms.parse_local_kms(f'Keys: "\\U{code}"')
+
+
+def test_a_surrogate_pair_is_joined_and_half_of_one_is_refused():
+    [key], _ = local_kms.parse_local_kms(seed_text(entry(1, SECRET, metadata=[r'Description: "\ud83d\udd11"'])))
+    assert key.description == "\N{KEY}"
+    with pytest.raises(ConfigError, match="line 1, column 7: a string has an unpaired surrogate"):
+        local_kms.parse_local_kms(r'Keys: "\ud800"')
 
 
 VALID = seed_text(AES, aliases=[("alias/a", 1)])

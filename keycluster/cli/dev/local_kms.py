@@ -90,25 +90,38 @@ def _load_yaml(text: str) -> object:
             "a YAML file needs PyYAML: in Keycluster's source directory, run pip install '.[yaml]'"
         ) from None
 
+    def build_string(parser: Any, node: yaml.Node) -> str:
+        """Joins surrogate pairs, which JSON tools write for emoji. PyYAML keeps them, and UTF-8 can't encode them."""
+        string: str = parser.construct_scalar(node)
+        try:
+            return string.encode("utf-16-le", "surrogatepass").decode("utf-16-le")
+        except UnicodeDecodeError:
+            raise ConfigError(f"invalid YAML{_position(node.start_mark)}: a string has an unpaired surrogate") from None
+
     loader: Any = yaml.SafeLoader
     tags = {None, *(_YAML_TAG + name for name in ("map", "seq", "str", "null", "merge"))}
     strings_only = {
-        "yaml_constructors": {tag: build for tag, build in loader.yaml_constructors.items() if tag in tags},
+        "yaml_constructors": {tag: build for tag, build in loader.yaml_constructors.items() if tag in tags}
+        | {_YAML_TAG + "str": build_string},
         "yaml_implicit_resolvers": {
             first: [resolver for resolver in resolvers if resolver[0] in tags]
             for first, resolvers in loader.yaml_implicit_resolvers.items()
         },
     }
     try:
-        return next(yaml.load_all(text, type("StringLoader", (loader,), strings_only)), None)
+        parser = type("StringLoader", (loader,), strings_only)(text)
+        return parser.get_data()
     except yaml.YAMLError as error:  # Its message quotes the file.
-        mark = getattr(error, "problem_mark", None)
-        place = "" if mark is None else f" at line {mark.line + 1}, column {mark.column + 1}"
-        raise ConfigError(f"invalid or unsupported YAML{place}") from None
+        raise ConfigError(f"invalid or unsupported YAML{_position(getattr(error, 'problem_mark', None))}") from None
     except (ValueError, OverflowError):  # PyYAML doesn't check the range of a \U escape.
-        raise ConfigError("invalid YAML: an escape sequence or a number is out of range") from None
+        position = _position(parser.get_mark())
+        raise ConfigError(f"invalid YAML{position}: an escape sequence or a number is out of range") from None
     except RecursionError:
         raise ConfigError("the YAML is nested too deeply") from None
+
+
+def _position(mark: Any) -> str:
+    return "" if mark is None else f" at line {mark.line + 1}, column {mark.column + 1}"
 
 
 def _key_sections(keys: object, warnings: list[str]) -> dict[str, object]:
