@@ -1,7 +1,7 @@
 """Discards the part of a request's body that a page didn't read, before the response is sent.
 
 Hypercorn handles an early response badly. It closes the connection without `Connection: close`, so the client's next
-request fails, or a reset destroys the response. And if its queue for the body is full, the connection never ends.
+request fails, or a reset destroys the response. And if its queue for the body is full, the connection never closes.
 """
 
 from typing import Final
@@ -10,13 +10,15 @@ import trio
 from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-DISCARD_S_MAX: Final = 5.0
+BODY_S_MAX: Final = 60.0
+"""Counted from the start of the request. A refused form gets as long to arrive as an accepted one."""
 
 
 class DiscardUnreadBody:
-    """ASGI middleware that holds a response until the body has ended. After `DISCARD_S_MAX`, it closes the connection.
+    """ASGI middleware that holds a response until the request's body has ended.
 
-    The application must not call `receive` once it has started its response.
+    After `BODY_S_MAX`, it sends the response anyway, with `Connection: close`. The application must not call `receive`
+    once it has started its response.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -26,7 +28,7 @@ class DiscardUnreadBody:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        has_ended = trio.Event()
+        has_ended, deadline = trio.Event(), trio.current_time() + BODY_S_MAX
 
         async def receive_part() -> Message:
             message = await receive()
@@ -40,8 +42,8 @@ class DiscardUnreadBody:
 
         async def send_after_body(message: Message) -> None:
             if message["type"] == "http.response.start":
-                nursery.start_soon(discard)  # It continues after the deadline, to keep room in Hypercorn's queue.
-                with trio.move_on_after(DISCARD_S_MAX):
+                nursery.start_soon(discard)  # It outlasts the deadline, to keep Hypercorn's queue from filling.
+                with trio.move_on_at(deadline):
                     await has_ended.wait()
                 if not has_ended.is_set():
                     MutableHeaders(scope=message)["Connection"] = "close"

@@ -1,4 +1,4 @@
-"""Requests that the console answers without reading their whole body."""
+"""Requests that the console responds to without reading their whole body."""
 
 import select
 import time
@@ -34,8 +34,7 @@ def started_post(site, path, size, headers):
 
 
 @pytest.mark.parametrize(("path", "headers", "status"), REFUSALS.values(), ids=REFUSALS)
-def test_a_refusal_arrives_and_the_connection_stays_usable(site, monkeypatch, path, headers, status):
-    monkeypatch.setattr(unread_body, "DISCARD_S_MAX", WAIT_S_MAX)
+def test_a_refusal_arrives_and_the_connection_stays_usable(site, path, headers, status):
     body = b"x" * (8 * FORM_BYTES_MAX)
     with started_post(site, path, len(body), headers) as connection:
         connection.send(body[:-1])
@@ -49,7 +48,7 @@ def test_a_refusal_arrives_and_the_connection_stays_usable(site, monkeypatch, pa
 
 
 def test_a_stalled_body_gets_the_response_and_a_closed_connection(site, monkeypatch):
-    monkeypatch.setattr(unread_body, "DISCARD_S_MAX", 0.2)
+    monkeypatch.setattr(unread_body, "BODY_S_MAX", 0.2)
     with started_post(site, "/region", 2, {}) as connection:
         connection.send(b"x")
         response = HTTPResponse(connection.sock)
@@ -59,7 +58,7 @@ def test_a_stalled_body_gets_the_response_and_a_closed_connection(site, monkeypa
 
 
 def test_an_endless_body_loses_its_connection(site, monkeypatch):
-    monkeypatch.setattr(unread_body, "DISCARD_S_MAX", 0.2)
+    monkeypatch.setattr(unread_body, "BODY_S_MAX", 0.2)
     with started_post(site, "/region", 1 << 50, {}) as connection, pytest.raises(ConnectionError):
         send_for(connection, WAIT_S_MAX)
 
