@@ -6,7 +6,8 @@ limits, and then with limits that are small enough to be reached early in the ru
 """
 
 import os
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -16,7 +17,8 @@ import pytest
 
 from keycluster import SyncKeyClient
 from tests.support.region import soak_scenarios as scenarios
-from tests.support.region.dev_region import DevRegion
+from tests.support.region.dev_region import REGION, DevRegion
+from tests.support.region.done_work import LINKED
 from tests.support.region.mixed_clients import ask_native
 from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 
@@ -53,27 +55,42 @@ runpy.run_module("keycluster", run_name="__main__")
 """
 
 
-def resident_mib(directory: Path, divisor: int) -> list[float]:
-    """Runs the rounds, and returns the node's median resident memory in each part of the run."""
-    region = DevRegion(directory, "--nodes", "1", program=("-c", NODE_WITH_DIVIDED_LIMITS.format(divisor=divisor)))
-    with ExitStack() as stack:
-        stack.callback(region.stop)
-        client = stack.enter_context(SyncKeyClient.from_endpoints(region.start().endpoints_file, timeout=60))
-        client.register_issuer(url=URL, audiences=[AUDIENCE], keys=key_set(TokenIssuer()))
-        caller, [node] = scenarios.Caller(region, partial(ask_native, client)), region.nodes()
-        rounds = zip(
-            *(run(caller) for run in (scenarios.sessions, scenarios.users, scenarios.refusals, scenarios.large_writes)),
-            strict=True,
-        )
-        parts = ([node.memory_bytes for _ in islice(rounds, ROUNDS // PARTS)] for _ in range(PARTS))
-        return [median(part) / 2**20 for part in parts]
+@contextmanager
+def caller_of_one_node(directory: Path, divisor: int, *options: str) -> Iterator[scenarios.Caller]:
+    program = ("-c", NODE_WITH_DIVIDED_LIMITS.format(divisor=divisor))
+    region = DevRegion(directory, "--nodes", "1", *options, program=program)
+    try:
+        with SyncKeyClient.from_endpoints(region.start().endpoints_file, timeout=60) as client:
+            client.register_issuer(url=URL, audiences=[AUDIENCE], keys=key_set(TokenIssuer()))
+            yield scenarios.Caller(region, partial(ask_native, client))
+    finally:
+        region.stop()
+
+
+def late_growth_mib(caller: scenarios.Caller, region: str, *work: scenarios.Scenario) -> float:
+    """Prints the node's median resident memory in each part of the run, and returns its growth in the second half."""
+    [node], rounds = caller.region.nodes(region), zip(*(run(caller) for run in work), strict=True)
+    parts = [median(node.memory_bytes for _ in islice(rounds, ROUNDS // PARTS)) / 2**20 for _ in range(PARTS)]
+    growth = parts[-1] - parts[PARTS // 2 - 1]
+    print("\nMiB in each tenth:", *(f"{mib:.1f}" for mib in parts), f"second half: {growth:+.1f}")
+    return growth
 
 
 @pytest.mark.timeout(2 * ROUNDS)
 @pytest.mark.parametrize("divisor", [1, DIVISOR], ids=["real limits", "small limits"])
 def test_memory_reaches_a_plateau(tmp_path: Path, divisor: int) -> None:
-    parts = resident_mib(tmp_path / "region", divisor)
-    growth = parts[-1] - parts[PARTS // 2 - 1]
-    print(f"\nlimits / {divisor}, MiB in each tenth:", *(f"{mib:.1f}" for mib in parts), f"second half: {growth:+.1f}")
+    work = scenarios.sessions, scenarios.users, scenarios.refusals, scenarios.large_writes
+    with caller_of_one_node(tmp_path / "region", divisor) as caller:
+        growth = late_growth_mib(caller, REGION, *work)
+    if divisor == DIVISOR:
+        assert growth <= GROWTH_MIB_MAX
+
+
+@pytest.mark.timeout(4 * ROUNDS)
+@pytest.mark.parametrize("divisor", [1, DIVISOR], ids=["real limits", "small limits"])
+def test_memory_of_a_linked_region_reaches_a_plateau(tmp_path: Path, divisor: int) -> None:
+    """In the soak, that region gets too few writes to fill the caches of SQLite's pages and of log entries."""
+    with caller_of_one_node(tmp_path / "region", divisor, "--regions", f"{REGION},{LINKED}") as caller:
+        growth = late_growth_mib(caller, LINKED, scenarios.multi_region_keys)
     if divisor == DIVISOR:
         assert growth <= GROWTH_MIB_MAX
