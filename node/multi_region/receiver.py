@@ -1,6 +1,6 @@
 """Applies a linked region's messages, and responds to its requests. Material is in the clear only in memory here."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -34,14 +34,12 @@ from keycluster.node.links.keys import OpenLink
 from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.comparison import differences
 from keycluster.node.multi_region.messages import Compare, Exchange, KeyMessage, ListKeys
-from keycluster.node.pacing import pause_scan, scan_page
+from keycluster.node.pacing import paced_response
 
 WRITES_A_SECOND: Final = 500
 """The rate limit on the commands that one linked region causes, for each process and direction."""
 WRITE_BYTES: Final = 4_096
 """A message counts as one more command for this many bytes."""
-PAGE_DELAY_S_MAX: Final = 2.0
-"""The longest delay of a response with a page of keys. It is well below the timeout of a link's calls."""
 BURST_S: Final = 1.0
 
 
@@ -59,9 +57,10 @@ class KeyReceiver:
         """The links' `Responder`. Raises KmsError."""
         request, view = messages.decode(payload), self._consensus.view
         if isinstance(request, ListKeys):
-            return await _paced(partial(messages.key_list, view, link.record, link.peer, request.after))
+            listed = await paced_response(partial(messages.key_list, view, link.record, link.peer, request.after))
+            return messages.encode(listed)
         if isinstance(request, Compare) and region_version(view) >= roster.SINCE:
-            return await _paced(partial(differences, view, link.record, link.peer, request))
+            return messages.encode(await paced_response(partial(differences, view, link.record, link.peer, request)))
         if not isinstance(request, Exchange) or any(one.materials or one.refusal for one in request.keys):
             raise ValidationException("The message about multi-Region keys is not a request")
         errors = await self.merge(link, request.keys, [LogIndex(0)] * len(request.keys))
@@ -140,15 +139,6 @@ class KeyReceiver:
             return key_token(material, token_meta(key, shared.id), self._keyring, self._keyring.newest, self._entropy)
         except ValueError:
             raise ValidationException(f"Key material from region {link.region} doesn't fit its key") from None
-
-
-async def _paced(read_page: Callable[[], messages.Message]) -> bytes:
-    """Returns a page of another region's scan, encoded, after a pause that slows the scan to this node's pace."""
-    with scan_page():
-        page = read_page()
-    with trio.move_on_after(PAGE_DELAY_S_MAX):
-        await pause_scan()
-    return messages.encode(page)
 
 
 def _binding(key: KeyRecord, backing_key_id: bytes) -> bytes:

@@ -7,7 +7,7 @@ import trio
 
 from keycluster.node.multi_region import messages, receiver, replicator
 from keycluster.node.multi_region.monitor import PAGE_KEYS, ProblemMonitor
-from keycluster.node.pacing import PAUSE_S_MAX, pause_scan, scan_page
+from keycluster.node.pacing import PAUSE_S_MAX, RESPONSE_DELAY_S_MAX, paced_response, pause_scan, scan_page
 from tests.support.context_on_memory import MemoryState
 
 
@@ -59,8 +59,23 @@ async def test_other_scans_do_not_make_a_links_call_time_out(autojump_clock):
         with scan_page():
             autojump_clock.jump(0.5)
     began = trio.current_time()
-    await receiver._paced(lambda: messages.Differences(()))
-    assert trio.current_time() - began == pytest.approx(receiver.PAGE_DELAY_S_MAX)
+    await paced_response(lambda: None)
+    assert trio.current_time() - began == pytest.approx(RESPONSE_DELAY_S_MAX)
+    await pause_scan()
+    assert trio.current_time() == pytest.approx(4 * 10 * 0.5)
+
+
+async def test_other_regions_scans_leave_no_pause_for_local_ones(autojump_clock):
+    async def scan():
+        for _ in range(20):
+            await paced_response(lambda: autojump_clock.jump(0.25))
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(8):
+            nursery.start_soon(scan)
+    ended = trio.current_time()
+    await pause_scan()
+    assert trio.current_time() == ended
 
 
 async def test_slow_node_paces_its_own_comparison(monkeypatch, autojump_clock):
