@@ -1,8 +1,9 @@
-"""Shows that a node's memory stops growing once its caches are full.
+"""Shows that a node's memory almost stops growing once its caches are full.
 
 Every new principal adds entries to several caches, which outlive it. In `test_soak.py` they are far from full after an
 hour. Here one node gets that test's sessions, users, refusals and large writes without pauses: first with the real
-limits, and then with limits that are small enough to be reached early in the run.
+limits, and then with limits that are small enough to be reached early in the run. A node of a linked region gets the
+same two runs with multi-Region writes, because the soak has too few to fill its caches of pages and log entries.
 """
 
 import os
@@ -24,7 +25,7 @@ from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 ROUNDS = int(os.environ.get("KEYCLUSTER_ROUNDS", "600"))
-"""Each round has about 25 calls, and three new principals."""
+"""A round has about 25 calls and three new principals, or moves a key's primary to the linked region and back."""
 PARTS = 10
 DIVISOR = 64
 GROWTH_MIB_MAX = 2.5
@@ -59,6 +60,7 @@ runpy.run_module("keycluster", run_name="__main__")
 def caller_of_one_node(directory: Path, divisor: int, *options: str) -> Iterator[scenarios.Caller]:
     program = ("-c", NODE_WITH_DIVIDED_LIMITS.format(divisor=divisor))
     region = DevRegion(directory, "--nodes", "1", *options, program=program)
+    print(f"\nlimits / {divisor}")
     try:
         with SyncKeyClient.from_endpoints(region.start().endpoints_file, timeout=60) as client:
             client.register_issuer(url=URL, audiences=[AUDIENCE], keys=key_set(TokenIssuer()))
@@ -72,7 +74,7 @@ def late_growth_mib(caller: scenarios.Caller, region: str, *work: scenarios.Scen
     [node], rounds = caller.region.nodes(region), zip(*(run(caller) for run in work), strict=True)
     parts = [median(node.memory_bytes for _ in islice(rounds, ROUNDS // PARTS)) / 2**20 for _ in range(PARTS)]
     growth = parts[-1] - parts[PARTS // 2 - 1]
-    print("\nMiB in each tenth:", *(f"{mib:.1f}" for mib in parts), f"second half: {growth:+.1f}")
+    print("MiB in each tenth:", *(f"{mib:.1f}" for mib in parts), f"second half: {growth:+.1f}")
     return growth
 
 
@@ -89,7 +91,6 @@ def test_memory_reaches_a_plateau(tmp_path: Path, divisor: int) -> None:
 @pytest.mark.timeout(4 * ROUNDS)
 @pytest.mark.parametrize("divisor", [1, DIVISOR], ids=["real limits", "small limits"])
 def test_memory_of_a_linked_region_reaches_a_plateau(tmp_path: Path, divisor: int) -> None:
-    """In the soak, that region gets too few writes to fill the caches of SQLite's pages and of log entries."""
     with caller_of_one_node(tmp_path / "region", divisor, "--regions", f"{REGION},{LINKED}") as caller:
         growth = late_growth_mib(caller, LINKED, scenarios.multi_region_keys)
     if divisor == DIVISOR:
