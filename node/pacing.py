@@ -1,6 +1,9 @@
 """Keeps the scans of keys that run on an event loop to a quarter of its time, all of them together.
 
 With fixed pauses, a node that is short of CPU time would spend most of it on scans, and miss elections and leases.
+
+The share is larger, and has no upper limit, when a pause is cut short by `PAUSE_S_MAX` or `RESPONSE_DELAY_S_MAX`. That
+takes a very slow node, on which links' calls would otherwise time out.
 """
 
 import math
@@ -44,10 +47,12 @@ async def paced_response(read_page: Callable[[], T]) -> T:
     The part of the pause beyond `RESPONSE_DELAY_S_MAX` is dropped. Otherwise it would add up, and stall local scans.
     """
     before = _paused_until.get()
-    with scan_page():
-        page = read_page()
-    until = min(_paused_until.get(), trio.current_time() + RESPONSE_DELAY_S_MAX)
-    _paused_until.set(max(before, until))
+    try:
+        with scan_page():
+            page = read_page()
+    finally:
+        until = min(_paused_until.get(), trio.current_time() + RESPONSE_DELAY_S_MAX)
+        _paused_until.set(max(before, until))
     if until > trio.current_time():
         await trio.sleep_until(until)
     return page

@@ -78,6 +78,19 @@ async def test_other_regions_scans_leave_no_pause_for_local_ones(autojump_clock)
     assert trio.current_time() == ended
 
 
+async def test_failed_responses_do_not_add_up_to_a_long_pause(autojump_clock):
+    def failing_page():
+        autojump_clock.jump(0.25)
+        raise OSError("bad sector")
+
+    for _ in range(20):
+        with pytest.raises(OSError, match="bad sector"):
+            await paced_response(failing_page)
+    ended = trio.current_time()
+    await pause_scan()
+    assert trio.current_time() - ended == pytest.approx(RESPONSE_DELAY_S_MAX)
+
+
 async def test_slow_node_paces_its_own_comparison(monkeypatch, autojump_clock):
     following = {"": "second", "second": "third", "third": ""}
 
