@@ -7,12 +7,15 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import apsw
 import pytest
 import trio
 from cryptography import x509
 
 from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
+from keycluster.node.config import load_config
+from keycluster.simulations.torture.records import read_journals
 from tests.support.full import FULL
 from tests.support.released import released_python
 from tests.support.stored.access import USERS, access_of, check_replicated_keys, check_rights
@@ -68,7 +71,7 @@ def has_last_call(region: StoredRegion) -> bool:
 
 
 async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
-    """The records that the release left in a spool are delivered, and the trail verifies across the upgrade."""
+    """The records that the release left undelivered reach the trail, which verifies across the upgrade."""
     assert not has_last_call(region)
     for config in region.hsm_configs:
         region.start_hsm(config)
@@ -90,10 +93,22 @@ async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
     with trio.fail_after(TIMEOUT_S):
         while not has_last_call(region):  # noqa: ASYNC110 (no event: it is another process)
             await trio.sleep(0.5)
-    # That file has the date of the recording, so it looks backdated until the next digest names it.
+    # The release's last records look backdated until a digest names their files. The leader makes some of them from the
+    # journal after half a minute, and a stop delivers them all.
+    wait_for(lambda: all_writes_are_audited(region))
+    region.stop()
+    region.start()
+    await region.serve()
     wait_for(lambda: verifies(region))
     region.stop()
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
+
+
+def all_writes_are_audited(region: StoredRegion) -> bool:
+    try:
+        return not list(read_journals(load_config(region.config(name)) for name in region.names))
+    except apsw.CorruptError:  # A running node wrote to its database while it was copied.
+        return False
 
 
 def verifies(region: StoredRegion) -> bool:
