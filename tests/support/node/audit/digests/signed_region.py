@@ -61,21 +61,20 @@ class SignedRegion(ApplyingContext):
 
     def maker(self, store: ObjectStore | None = None, **fields: Any) -> DigestWriter:
         """Returns a new digest writer, as after a restart of the leader."""
-        fields = {"place": FOLDERS, "entropy": SimEntropy("digests"), **fields}
+        fields = {"place": FOLDERS, "entropy": SimEntropy("digests"), "every_s": HOUR_S, **fields}
         return DigestWriter(
             node=self.context.node,
             consensus=self.consensus,
             keyring=self.keyring,
             disk=self.disk.mount(),
             store=store or self.store,
-            every_s=HOUR_S,
             **fields,
         )
 
-    def announce(self, *numbers: int, account: AccountId = ACCOUNT) -> None:
-        now = self.machine.time
+    def announce(self, *numbers: int, account: AccountId = ACCOUNT, dated: int | None = None) -> None:
+        time = self.machine.time if dated is None else dated
         files = [
-            AnnouncedFile(account, "keycluster", f"AWSLogs/{number}.json.gz", number.to_bytes(32, "big"), now, now)
+            AnnouncedFile(account, "keycluster", f"AWSLogs/{number}.json.gz", number.to_bytes(32, "big"), time, time)
             for number in numbers
         ]
         self.machine.ok(AnnounceFiles(tuple(files)), caller=self.machine.region_speaks)
