@@ -2,8 +2,8 @@
 
 A digest is due once a new period has begun since its first file was announced. An account without new files gets none.
 Periods follow cluster time, which may stand still after the clocks were set back. So digests are also due when a period
-has lasted too long by the monotonic clock. A file that is delivered late, as after an outage, makes its digest due at
-once: until then, `audit verify` can't tell it from a file that somebody added.
+has lasted too long by the monotonic clock. A late file gets no early digest, although it looks backdated until the next
+one: the verifier would then report the files that other nodes haven't announced yet, and after a restore for ever.
 `cluster/state_machine/audit/digests.py` describes the steps, and why another leader can resume after any of them.
 
 CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So the signature is
@@ -35,7 +35,7 @@ from keycluster.cluster.schema.audit.digests import (
 from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.records import Table, account_row, decode_record
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
-from keycluster.cluster.state_machine.audit.digests import FILES_PER_DIGEST_MAX, files_of
+from keycluster.cluster.state_machine.audit.digests import files_of
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace, digest_name, make_digest, signature_metadata
@@ -52,11 +52,9 @@ from keycluster.node.consensus.proposing import carry_out, is_final
 
 EVERY_S: Final = 3600
 """Default digest interval, the same as CloudTrail's."""
-LOOK_EVERY_S: Final = 10.0
-LATE_AFTER_S: Final = 10 * 60
-"""Age at which a newly announced file is signed at once. Below the verifier's `DELIVERED_WITHIN`."""
 EVERY_S_MAX: Final = 90 * 60
-"""The longest period, whatever is configured. With `LATE_AFTER_S`, below the verifier's `SIGNED_WITHIN`."""
+"""The longest period, whatever is configured. `audit verify` reports a file that has no digest after two hours."""
+LOOK_EVERY_S: Final = 10.0
 STORE_S: Final = 60.0
 _LAST_ROW: Final = b"\xff" * 10
 """Appended to an account's prefix, this sorts after all of its file rows."""
@@ -97,8 +95,6 @@ class DigestWriter:
         self._period_limit_s = every_s + LOOK_EVERY_S  # The margin covers clock drift.
         self._overdue_at = inf
         """The monotonic time from which digests are due even if cluster time is still in `_period`."""
-        self._on_time_to: dict[AccountId, bytes] = {}
-        """Progress of `_has_late_file`: each account's last file row that it has found to be on time."""
         self._key: DigestKey | None = None
         self._is_key_stored = False
         self._turn = trio.Lock()
@@ -174,22 +170,7 @@ class DigestWriter:
             return False
         is_begun = load_audit_chain(self._consensus.view, account).begun is not None
         is_set_back = file.announced > now + STANDSTILL_NS_MAX
-        is_next_period = file.announced // self._every_ns < now // self._every_ns
-        return is_next_period or is_begun or is_overdue or is_set_back or self._has_late_file(account)
-
-    def _has_late_file(self, account: AccountId) -> bool:
-        """Whether a file that awaits a digest was announced long after its last record. Undated files never are."""
-        for row, content in self._consensus.view.scan(
-            Table.AUDIT_FILES,
-            prefix=account_row(account),
-            after=self._on_time_to.get(account),
-            limit=FILES_PER_DIGEST_MAX,
-        ):
-            file = decode_record(content, AuditFileRecord)
-            if 0 < file.newest <= file.announced - LATE_AFTER_S * SECOND:
-                return True
-            self._on_time_to[account] = row
-        return False
+        return file.announced // self._every_ns < now // self._every_ns or is_begun or is_overdue or is_set_back
 
     async def _make(self, account: AccountId) -> bool:
         """Writes one digest, or resumes one that was begun. Returns False if its name is taken."""

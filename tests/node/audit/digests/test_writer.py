@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from keycluster.cluster.environment import ObjectStoreFailed
-from keycluster.cluster.state_machine.audit.digests import FILES_PER_DIGEST_MAX
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.audit.digests import writer
 from keycluster.node.audit.digests.content import TrailPlace
@@ -44,27 +43,6 @@ async def test_digest_is_made_once_an_hour_for_accounts_with_new_files() -> None
     assert len(region.consensus.proposed) == proposed
 
 
-async def test_late_file_is_signed_at_once_with_all_files_before_it() -> None:
-    """Verification reports a backdated file, which is how the file of a node that was away looks."""
-    region = SignedRegion()
-    maker, late = region.maker(), region.machine.time - writer.LATE_AFTER_S * SECOND
-    for number in range(1, FILES_PER_DIGEST_MAX + 1):
-        region.announce(number, dated=late + SECOND)
-    region.announce(1000, dated=0)
-    region.announce(1001, account=OTHER_ACCOUNT)
-    await maker.look()
-    assert region.store.objects == {}
-    region.announce(1002, dated=late)
-    await maker.look()
-    assert [(digest["awsAccountId"], len(digest["logFiles"])) for digest in region.store.digests()] == [
-        (ACCOUNT, FILES_PER_DIGEST_MAX),
-        (ACCOUNT, 2),
-    ]
-    region.announce(1003)
-    await maker.look()
-    assert len(region.store.digests()) == 2
-
-
 async def test_file_is_signed_before_verification_expects_it_whatever_the_period() -> None:
     region = SignedRegion()
     maker = region.maker(every_s=DAY_S)
@@ -76,12 +54,7 @@ async def test_file_is_signed_before_verification_expects_it_whatever_the_period
     region.machine.pass_time(2)
     await maker.look()
     assert files_in(region.store.digests()) == ["AWSLogs/1.json.gz"]
-
-
-def test_early_digests_come_before_the_verifiers_limits() -> None:
-    late = timedelta(seconds=writer.LATE_AFTER_S, minutes=1)  # A file's name has no seconds.
-    assert late < DELIVERED_WITHIN
-    assert late + timedelta(seconds=writer.EVERY_S_MAX + writer.LOOK_EVERY_S) < SIGNED_WITHIN
+    assert timedelta(seconds=writer.EVERY_S_MAX) + DELIVERED_WITHIN < SIGNED_WITHIN
 
 
 async def test_digests_stay_hourly_while_cluster_time_stands_still(autojump_clock: Any) -> None:

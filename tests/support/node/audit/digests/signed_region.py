@@ -71,10 +71,10 @@ class SignedRegion(ApplyingContext):
             **fields,
         )
 
-    def announce(self, *numbers: int, account: AccountId = ACCOUNT, dated: int | None = None) -> None:
-        time = self.machine.time if dated is None else dated
+    def announce(self, *numbers: int, account: AccountId = ACCOUNT) -> None:
+        now = self.machine.time
         files = [
-            AnnouncedFile(account, "keycluster", f"AWSLogs/{number}.json.gz", number.to_bytes(32, "big"), time, time)
+            AnnouncedFile(account, "keycluster", f"AWSLogs/{number}.json.gz", number.to_bytes(32, "big"), now, now)
             for number in numbers
         ]
         self.machine.ok(AnnounceFiles(tuple(files)), caller=self.machine.region_speaks)
