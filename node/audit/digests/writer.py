@@ -4,9 +4,6 @@ A digest is due once a new period has begun since its first file was announced. 
 Periods follow cluster time, which may stand still after the clocks were set back. So digests are also due when a period
 has lasted too long by the monotonic clock.
 
-A late file looks backdated until the next digest, but doesn't get an early one. After an early digest the verifier
-would report files that other nodes haven't announced yet. If the region were then restored, nothing could sign them.
-
 `cluster/state_machine/audit/digests.py` describes the steps, and why another leader can resume after any of them.
 
 CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So the signature is

@@ -22,10 +22,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
+from keycluster.node.audit_tools.checking.deliveries import SIGNED_WITHIN, Deliveries
 from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_digests, time_of
 from keycluster.node.audit_tools.checking.digest_files import (
     FILE_BYTES_MAX,
@@ -63,11 +64,7 @@ __all__ = [
 ]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
-"""Maximum expected delay from a record's creation until its file is delivered and can be listed in a digest. A
-partitioned node may take longer."""
-SIGNED_WITHIN: Final = timedelta(hours=2)
-"""Time within which a file must get a digest. Digests are written hourly."""
-
+"""How far before a checked period to look for the file of a write that was recorded late."""
 CLOCKS_WITHIN: Final = timedelta(minutes=5)
 """The tolerated lead of the region's clocks over the verifier's."""
 _UNNAMED: Final = "no digest names it"
@@ -85,6 +82,13 @@ Checked = Callable[[str, str | None], object]
 """Callback for each readable log file. It receives the name, and the SHA-256 if a trusted digest lists the file."""
 
 
+class _Listed(NamedTuple):
+    """A trusted digest's entry for a log file."""
+
+    sha256: str
+    signed_at: datetime | None
+
+
 @dataclass(slots=True)
 class _Chain:
     """One account's trail in one region."""
@@ -96,12 +100,11 @@ class _Chain:
     noted: NotedDigest | None = None
 
     # The rest is evaluated after all chains are read, because another account's records may reveal a restore.
-    signed_at: list[datetime] = field(default_factory=list)
-    """The end times of the trusted digests and of the saved head, in order."""
     digest_findings: list[Finding] = field(default_factory=list)
     dead_ends: list[tuple[str, str]] = field(default_factory=list)
     """Each digest without a successor, and the next digest."""
-    unnamed: list[str] = field(default_factory=list)
+    unnamed: dict[str, str | None] = field(default_factory=dict)
+    """The files that no trusted digest lists, each with the node that its records name."""
 
 
 def check_trail(
@@ -187,13 +190,12 @@ class _Check:
         self._checked = checked
         self._progress = progress
         self._incidents = defaultdict[str, Incidents](Incidents)
+        self._deliveries = defaultdict[str, Deliveries](Deliveries)
         self._restores: dict[tuple[str, datetime], ConfirmedRestore] = {}
         self._timeless: set[str] = set()
         """Unsigned files dated 1970. There is no way to tell whether their digest is overdue."""
         self._claimed = Counter[str]()
         """Number of absent files that only an unsigned note explains, by region."""
-        self._delivered: dict[tuple[str, str], datetime] = {}
-        """The minute of each node's newest file, by region and node."""
 
     def read_chain(self, chain: _Chain) -> None:
         digests = check_digests(
@@ -201,12 +203,12 @@ class _Check:
         )
         chain.digest_findings = [*self._unexcused(chain, digests.missing), *digests.findings]
         chain.dead_ends = digests.dead_ends
-        signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
-        chain.signed_at = sorted(filter(None, map(time_of, signed)))
         self.report.findings += chain.digest_findings
-        trusted = digests.trusted.values()
-        self.report.fingerprints.update(digest.digest_public_key_fingerprint for digest in trusted)
-        named = {name_in_trail(log.s3_object): log.hash_value for digest in trusted for log in digest.log_files}
+        named: dict[str, _Listed] = {}
+        for name, digest in digests.trusted.items():
+            self.report.fingerprints.add(digest.digest_public_key_fingerprint)
+            end = time_of(name)
+            named.update((name_in_trail(log.s3_object), _Listed(log.hash_value, end)) for log in digest.log_files)
         absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
         self.report.findings += self._unexcused(chain, absent)
         self._read_logs(chain, named)
@@ -220,22 +222,28 @@ class _Check:
         self._claimed[chain.region] += len(left) - len(unclaimed)
         return unclaimed
 
-    def _read_logs(self, chain: _Chain, named: Mapping[str, str]) -> None:
+    def _read_logs(self, chain: _Chain, named: Mapping[str, _Listed]) -> None:
         removals, region = self._removals, chain.region
         whole_from = max(self._since, removals.signed_until(region, chain.account), removals.claimed_until(region))
         pieces: list[ChainSegment] = []
         self._files.expect(chain.logs)
         for name in chain.logs:
             self.report.logs += 1
+            listed = named.get(name)
             try:
-                inside = self._read_log(region, name, named.get(name))
+                inside = self._read_log(region, name, None if listed is None else listed.sha256)
             except FileDamaged as error:
                 self._find(name, str(error))
                 continue
+            node = inside[0].node if inside else None
+            if node is not None and (time := time_of(name)) is not None:
+                self._deliveries[region].add(node, time, signed_at=None if listed is None else listed.signed_at)
             if not is_before(name, whole_from):
                 pieces += inside
-            if name not in named:
-                (self.report.left_out if is_before(name, whole_from) else chain.unnamed).append(name)
+                if listed is None:
+                    chain.unnamed[name] = node
+            elif listed is None:
+                self.report.left_out.append(name)
         if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
             pieces = list(extended(pieces, self._pieces_before_period(chain)))
         for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
@@ -271,9 +279,6 @@ class _Check:
         self._checked(name, expected)
         if expected is None and is_before(name, DATED) and all(map(is_timeless, parts)):
             self._timeless.add(name)
-        if pieces and (time := time_of(name)) is not None:
-            writer = region, pieces[0].node
-            self._delivered[writer] = max(time, self._delivered.get(writer, time))
         return pieces
 
     def judge_chain(self, chain: _Chain, times: Sequence[datetime], now: datetime) -> None:
@@ -294,27 +299,38 @@ class _Check:
         unproven = []
         for name in chain.unnamed:
             is_past = is_before(name, now) and not is_before(name, DATED)
-            restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
+            restored = next((time for time in confirmed if _awaited_digest(name, times, at=time)), None)
             if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
-            elif name in self._timeless or _awaited_digest(name, chain, times, at=now if is_past else _LATEST):
+            elif name in self._timeless or _awaited_digest(name, times, at=now if is_past else _LATEST):
                 self.report.unsigned.append(name)
             else:
                 unproven.append(name)
-        self._tell_unproven(unproven, chain.digest_findings)
+        if chain.digest_findings:
+            self._tell_unproven(unproven, chain.digest_findings)
+        else:
+            for name in unproven:
+                self._tell_overdue(name, chain, times, now)
 
     def _restore(self, region: str, time: datetime) -> ConfirmedRestore:
         return self._restores.setdefault((region, time), ConfirmedRestore(region, time))
 
     def _tell_unproven(self, names: Sequence[str], causes: Sequence[Finding]) -> None:
-        """Reports files that no trusted digest lists. `causes` are the findings about the chain's digests."""
-        if not causes:
-            for name in names:
-                self._find(name, _UNNAMED)
-        elif names:
+        """Reports files that no trusted digest lists, as one finding. `causes` are the findings about the digests."""
+        if names:
             others = f", nor {len(names) - 1} other files" if len(names) > 1 else ""
             is_damage = any(cause.is_damage for cause in causes)
             self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
+
+    def _tell_overdue(self, name: str, chain: _Chain, times: Sequence[datetime], now: datetime) -> None:
+        """Reports a file that an intact chain of digests should list by now. It is damage unless it may be late."""
+        node, time = chain.unnamed[name], time_of(name)
+        if node is not None and time is not None:
+            # The nodes of a restored region don't catch up with the old region's files.
+            at = min([now, *(restored for restored in self._incidents[chain.region].restores if restored >= time)])
+            if self._deliveries[chain.region].may_be_late(node, time, at=_latest(times, at)):
+                self.report.late[name] = node
+        self._find(name, _UNNAMED, is_damage=name not in self.report.late)
 
     def finish(self) -> None:
         """Reports the findings that concern whole regions."""
@@ -327,7 +343,7 @@ class _Check:
             self._find(note.file, problem, is_damage=False)
         for region, incidents in sorted(self._incidents.items()):
             for node, (removed, file) in sorted(incidents.lost.items()):
-                lost = LostNode(region, node, removed, self._delivered.get((region, node)))
+                lost = LostNode(region, node, removed, self._deliveries[region].newest.get(node))
                 self.report.lost.append(lost)
                 after = "" if lost.delivered is None else f" after {lost.delivered:%Y-%m-%d %H:%M}"
                 problem = f"gap: {node} was removed at {removed:%Y-%m-%d %H:%M} without draining its spool"
@@ -373,13 +389,17 @@ def _forks(chain: _Chain, incidents: Incidents, now: datetime) -> Iterator[tuple
     yield from zip_longest(reversed(misdated), sorted(spare, reverse=True)[: len(misdated)])
 
 
-def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime) -> bool:
-    """Whether the file existed at time `at`, and was too recent for any digest to list it yet."""
+def _awaited_digest(name: str, times: Sequence[datetime], *, at: datetime) -> bool:
+    """Whether the file existed at time `at`, and its digest wasn't overdue.
+
+    A digest with a later date doesn't make it overdue: the file may have been delivered after that digest, or fast
+    clocks may have dated the digest.
+    """
     time = time_of(name)
     if time is None or time > at:
         return False
     newest = _latest(times, at - timedelta(minutes=1))  # A file from the minute of a restore may be the new region's.
-    return _latest(chain.signed_at, at) - time < DELIVERED_WITHIN and newest - time < SIGNED_WITHIN
+    return newest - time < SIGNED_WITHIN
 
 
 def _latest(times: Sequence[datetime], until: datetime) -> datetime:

@@ -172,3 +172,16 @@ async def test_a_restore_explains_a_lost_branch_with_future_dates(tmp_path: Path
     trail.confirm()
     await trail.sign()
     assert problems(trail.check(now=trail.now)) == problems(trail.check()) == []
+
+
+async def test_a_late_file_of_the_old_region_never_breaks_the_trail(tmp_path: Path) -> None:
+    """Its node is cut off until the disaster, so nothing can sign it. A node of the restored region has that name."""
+    trail = RestoredTrail(tmp_path)
+    late = trail.deliver(1, node="n2", announce=False)
+    await trail.make()
+    trail.confirm()
+    for _ in range(4):
+        await trail.sign()
+        trail.record("Encrypt", account=ACCOUNT)
+    report = trail.check(now=trail.now)
+    assert (report.verdict, report.late) == ("incomplete", {late: "n2"})

@@ -6,6 +6,7 @@ comes a file that no digest lists yet.
 
 import gzip
 import json
+from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -43,8 +44,8 @@ class SmallTrail:
         self.folder = folder
         self.region = SignedRegion()
         self._segment = 0
-        self._number = 0
-        self._heads: dict[str, ChainHead] = {}
+        self._numbers = Counter[str]()
+        self._heads: dict[str, dict[str, ChainHead]] = {}
 
     async def make(self) -> None:
         for _ in range(HOURS):
@@ -53,32 +54,26 @@ class SmallTrail:
             await self.sign()
         self.deliver(1)
 
-    def deliver(self, count: int, *, age_s: int = 0) -> str:
-        """Delivers a file with `count` records of events that are `age_s` old, and announces it."""
+    def deliver(self, count: int, *, age_s: int = 0, node: str = "n1", announce: bool = True) -> str:
+        """Delivers a file with `count` records of events that are `age_s` old, and by default announces it."""
         time, self._segment = ClusterTime(self.region.machine.time - age_s * SECOND), self._segment + 1
-        records = [msgspec.msgpack.encode(self._record(time)) for _ in range(count)]
-        question = PackRequest(
-            REGION,
-            "n1",
-            "life",
-            self._segment,
-            encode_frame(records),
-            self._heads,
-        )
-        packed = pack(question)
-        self._heads = packed.heads
+        records = [msgspec.msgpack.encode(self._record(time, node)) for _ in range(count)]
+        heads = self._heads.get(node, {})
+        packed = pack(PackRequest(REGION, node, f"life of {node}", self._segment, encode_frame(records), heads))
+        self._heads[node] = packed.heads
         (file,) = packed.files
         path = self.folder / file.name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(file.content)
-        announced = AnnouncedFile(ACCOUNT, "keycluster", file.name, bytes.fromhex(file.sha256), time, time)
-        self.region.machine.ok(AnnounceFiles((announced,)), caller=self.region.machine.region_speaks)
+        if announce:
+            announced = AnnouncedFile(ACCOUNT, "keycluster", file.name, bytes.fromhex(file.sha256), time, time)
+            self.region.machine.ok(AnnounceFiles((announced,)), caller=self.region.machine.region_speaks)
         self.region.machine.pass_time(60)
         return file.name
 
-    def _record(self, time: ClusterTime) -> AuditRecord:
-        self._number += 1
-        return AuditRecord(ACCOUNT, self._number, time, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
+    def _record(self, time: ClusterTime, node: str) -> AuditRecord:
+        self._numbers[node] += 1
+        return AuditRecord(ACCOUNT, self._numbers[node], time, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
 
     async def sign(self) -> None:
         self.region.machine.pass_time(HOUR_S)
