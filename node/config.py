@@ -280,7 +280,7 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     immediately."""
     digest_seconds: int = DIGEST_SECONDS_DEFAULT
     """Interval at which each account's audit files are signed, up to 86400; the leader's setting applies. Files are
-    signed at least every 90 minutes, because `audit verify` reports unsigned ones after two hours. Also the interval at
+    signed at least hourly, because `audit verify` reports unsigned ones after two hours. Also the interval at
     which a node reports repeated use of the same key to the region."""
     prices: str | UnsetType = UNSET
     """The [price file](../audit/search.md#price-file) from which `GetUsage` and the console compute costs. Without it

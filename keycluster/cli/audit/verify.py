@@ -5,7 +5,6 @@
 
 import argparse
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
@@ -125,7 +124,6 @@ def _summary(report: "Report") -> dict[str, Any]:
         "files": report.logs,
         "records": report.records,
         "unsigned": report.unsigned,
-        "late": [{"file": file, "node": node} for file, node in report.late.items()],
         "keys": sorted(report.fingerprints),
         "removed": [
             {"region": region, "account": account or None, "before": until.timestamp()}
@@ -147,11 +145,6 @@ def _verdict(report: "Report", *, is_pinned: bool, is_noted: bool) -> Iterator[s
     yield f"{report.verdict}{findings}; {checked}"
     if report.unsigned:
         yield f"not signed yet: {len(report.unsigned):,} new files, which the next digest will name"
-    for node, files in sorted(Counter(report.late.values()).items()):
-        yield (
-            f"may be late: {files:,} files of {node} that no digest names. If that node or the audit store was "
-            "unavailable, verify again after the next digest; otherwise somebody added them"
-        )
     for restore in report.restores:
         yield (
             f"restored: {restore.region} at {restore.time:%Y-%m-%d %H:%M}, confirmed by an operator. The digests of "

@@ -52,8 +52,9 @@ from keycluster.node.consensus.proposing import carry_out, is_final
 
 EVERY_S: Final = 3600
 """Default digest interval, the same as CloudTrail's."""
-EVERY_S_MAX: Final = 90 * 60
-"""The longest period, whatever is configured. `audit verify` reports a file that has no digest after two hours."""
+EVERY_S_MAX: Final = 3600
+"""The longest period, whatever is configured. `audit verify` reports a file that has no digest after two hours, of
+which its records may spend one in the spool."""
 LOOK_EVERY_S: Final = 10.0
 STORE_S: Final = 60.0
 _LAST_ROW: Final = b"\xff" * 10

@@ -50,8 +50,6 @@ class Report:
     records: int = 0
     unsigned: list[str] = field(default_factory=list)
     """Files that are too recent to have a digest yet."""
-    late: dict[str, str] = field(default_factory=dict)
-    """Files whose digest is overdue, but whose node may have delivered them late, each with that node."""
     fingerprints: set[str] = field(default_factory=set)
     """Fingerprints of the keys that made valid signatures."""
     removed: dict[tuple[str, str], datetime] = field(default_factory=dict)

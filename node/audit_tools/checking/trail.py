@@ -64,7 +64,7 @@ __all__ = [
 ]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
-"""How far before a checked period to look for the file of a write that was recorded late."""
+"""The usual maximum delay from a record's creation until its file is delivered and can be listed in a digest."""
 CLOCKS_WITHIN: Final = timedelta(minutes=5)
 """The tolerated lead of the region's clocks over the verifier's."""
 _UNNAMED: Final = "no digest names it"
@@ -100,11 +100,13 @@ class _Chain:
     noted: NotedDigest | None = None
 
     # The rest is evaluated after all chains are read, because another account's records may reveal a restore.
+    signed_at: list[datetime] = field(default_factory=list)
+    """The end times of the trusted digests and of the saved head, in order."""
     digest_findings: list[Finding] = field(default_factory=list)
     dead_ends: list[tuple[str, str]] = field(default_factory=list)
     """Each digest without a successor, and the next digest."""
-    unnamed: dict[str, str | None] = field(default_factory=dict)
-    """The files that no trusted digest lists, each with the node that its records name."""
+    unnamed: dict[str, ChainSegment | None] = field(default_factory=dict)
+    """The files that no trusted digest lists, each with its first records."""
 
 
 def check_trail(
@@ -203,6 +205,8 @@ class _Check:
         )
         chain.digest_findings = [*self._unexcused(chain, digests.missing), *digests.findings]
         chain.dead_ends = digests.dead_ends
+        signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
+        chain.signed_at = sorted(filter(None, map(time_of, signed)))
         self.report.findings += chain.digest_findings
         named: dict[str, _Listed] = {}
         for name, digest in digests.trusted.items():
@@ -235,13 +239,13 @@ class _Check:
             except FileDamaged as error:
                 self._find(name, str(error))
                 continue
-            node = inside[0].node if inside else None
-            if node is not None and (time := time_of(name)) is not None:
-                self._deliveries[region].add(node, time, signed_at=None if listed is None else listed.signed_at)
+            first = inside[0] if inside else None
+            if first is not None and (time := time_of(name)) is not None:
+                self._deliveries[region].add(first, time, signed_at=None if listed is None else listed.signed_at)
             if not is_before(name, whole_from):
                 pieces += inside
                 if listed is None:
-                    chain.unnamed[name] = node
+                    chain.unnamed[name] = first
             elif listed is None:
                 self.report.left_out.append(name)
         if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
@@ -298,11 +302,11 @@ class _Check:
         confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))
         unproven = []
         for name in chain.unnamed:
-            is_past = is_before(name, now) and not is_before(name, DATED)
-            restored = next((time for time in confirmed if _awaited_digest(name, times, at=time)), None)
+            at = now if is_before(name, now) and not is_before(name, DATED) else _LATEST
+            restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
             if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
-            elif name in self._timeless or _awaited_digest(name, times, at=now if is_past else _LATEST):
+            elif name in self._timeless or _awaited_digest(name, chain, times, at=at, grace=SIGNED_WITHIN):
                 self.report.unsigned.append(name)
             else:
                 unproven.append(name)
@@ -310,7 +314,7 @@ class _Check:
             self._tell_unproven(unproven, chain.digest_findings)
         else:
             for name in unproven:
-                self._tell_overdue(name, chain, times, now)
+                self._tell_overdue(name, chain, _latest(times, now))
 
     def _restore(self, region: str, time: datetime) -> ConfirmedRestore:
         return self._restores.setdefault((region, time), ConfirmedRestore(region, time))
@@ -322,15 +326,14 @@ class _Check:
             is_damage = any(cause.is_damage for cause in causes)
             self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
 
-    def _tell_overdue(self, name: str, chain: _Chain, times: Sequence[datetime], now: datetime) -> None:
-        """Reports a file that an intact chain of digests should list by now. It is damage unless it may be late."""
-        node, time = chain.unnamed[name], time_of(name)
-        if node is not None and time is not None:
-            # The nodes of a restored region don't catch up with the old region's files.
-            at = min([now, *(restored for restored in self._incidents[chain.region].restores if restored >= time)])
-            if self._deliveries[chain.region].may_be_late(node, time, at=_latest(times, at)):
-                self.report.late[name] = node
-        self._find(name, _UNNAMED, is_damage=name not in self.report.late)
+    def _tell_overdue(self, name: str, chain: _Chain, newest: datetime) -> None:
+        """Reports a file that an intact chain of digests should list by the time `newest`, the end of the trail. It is
+        damage unless it may be late."""
+        records, time = chain.unnamed[name], time_of(name)
+        if records is None or time is None or not self._deliveries[chain.region].may_be_late(records, time, at=newest):
+            self._find(name, _UNNAMED)
+        else:
+            self._find(name, f"{_UNNAMED}: it is late from {records.node}, or somebody added it", is_damage=False)
 
     def finish(self) -> None:
         """Reports the findings that concern whole regions."""
@@ -389,17 +392,19 @@ def _forks(chain: _Chain, incidents: Incidents, now: datetime) -> Iterator[tuple
     yield from zip_longest(reversed(misdated), sorted(spare, reverse=True)[: len(misdated)])
 
 
-def _awaited_digest(name: str, times: Sequence[datetime], *, at: datetime) -> bool:
+def _awaited_digest(
+    name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime, grace: timedelta = timedelta(0)
+) -> bool:
     """Whether the file existed at time `at`, and its digest wasn't overdue.
 
-    A digest with a later date doesn't make it overdue: the file may have been delivered after that digest, or fast
-    clocks may have dated the digest.
+    A later digest that omits the file makes it overdue only after `grace`: the file may have been delivered after that
+    digest, or fast clocks may have dated the digest.
     """
     time = time_of(name)
     if time is None or time > at:
         return False
     newest = _latest(times, at - timedelta(minutes=1))  # A file from the minute of a restore may be the new region's.
-    return newest - time < SIGNED_WITHIN
+    return _latest(chain.signed_at, at - grace) - time < DELIVERED_WITHIN and newest - time < SIGNED_WITHIN
 
 
 def _latest(times: Sequence[datetime], until: datetime) -> datetime:

@@ -12,7 +12,8 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.audit.digests import writer
 from keycluster.node.audit.digests.content import TrailPlace
 from keycluster.node.audit.directory_store import METADATA_SUFFIX
-from keycluster.node.audit_tools.checking.trail import DELIVERED_WITHIN, SIGNED_WITHIN
+from keycluster.node.audit_tools.checking.trail import SIGNED_WITHIN
+from keycluster.node.config import DELIVER_SECONDS_MAX
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.node.audit.digests.signed_region import HOUR_S, CountingStore, Killed, SignedRegion, files_in
 
@@ -54,7 +55,7 @@ async def test_file_is_signed_before_verification_expects_it_whatever_the_period
     region.machine.pass_time(2)
     await maker.look()
     assert files_in(region.store.digests()) == ["AWSLogs/1.json.gz"]
-    assert timedelta(seconds=writer.EVERY_S_MAX) + DELIVERED_WITHIN < SIGNED_WITHIN
+    assert timedelta(seconds=DELIVER_SECONDS_MAX + writer.EVERY_S_MAX) <= SIGNED_WITHIN
 
 
 async def test_digests_stay_hourly_while_cluster_time_stands_still(autojump_clock: Any) -> None:

@@ -6,7 +6,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.audit.lookup_messages import NewestDigest, Verify
 from keycluster.node.audit_tools.lookup.verification import verification_report
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, late_from, logs
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def test_digests_of_a_key_that_is_newer_than_the_request_are_not_checked(made, c
     report = verification_report(DirectorySource(copy), head.region, asked, lambda done, total: None)
     assert (report.digests, report.fingerprint) == (0, None)
     # This trail's files are old enough to need a digest. Those of a region without a key are not.
-    assert {finding.problem for finding in report.findings} == {"no digest names it"}
+    assert {finding.problem for finding in report.findings} == {late_from("n1")}
 
 
 async def test_a_late_record_dated_the_day_before_the_period_is_not_missing(tmp_path):

@@ -24,7 +24,14 @@ from keycluster.node.audit_tools.checking.report import Report
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.support.context_on_memory import ACCOUNT, REGION
-from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs, records_in, write_records
+from tests.support.node.audit_tools.checking.small_trail import (
+    SmallTrail,
+    digests,
+    late_from,
+    logs,
+    records_in,
+    write_records,
+)
 
 
 class RestoredTrail(SmallTrail):
@@ -99,7 +106,7 @@ def problems(report: Report) -> list[str]:
 async def test_fork_is_accepted_once_the_confirmation_is_signed(trail: RestoredTrail) -> None:
     """Both branches are still checked."""
     trail.confirm()
-    assert problems(trail.check()) == ["no later digest follows on it", "no digest names it"]
+    assert problems(trail.check()) == ["no later digest follows on it", late_from("n1")]
     await trail.sign()
     report = trail.check()
     (restore,) = report.restores
@@ -175,13 +182,20 @@ async def test_a_restore_explains_a_lost_branch_with_future_dates(tmp_path: Path
 
 
 async def test_a_late_file_of_the_old_region_never_breaks_the_trail(tmp_path: Path) -> None:
-    """Its node is cut off until the disaster, so nothing can sign it. A node of the restored region has that name."""
+    """Its node is cut off until the disaster, so nothing can sign it."""
     trail = RestoredTrail(tmp_path)
-    late = trail.deliver(1, node="n2", announce=False)
+    trail.deliver(1, node="n2", announce=False)
     await trail.make()
     trail.confirm()
     for _ in range(4):
         await trail.sign()
         trail.record("Encrypt", account=ACCOUNT)
     report = trail.check(now=trail.now)
-    assert (report.verdict, report.late) == ("incomplete", {late: "n2"})
+    assert (report.verdict, problems(report)) == ("incomplete", [late_from("n2")])
+
+
+async def test_a_restore_excuses_no_file_that_the_old_regions_last_digest_omits(trail: RestoredTrail) -> None:
+    trail.deliver(1, node="invented", age_s=7 * 3600 + 600, announce=False)
+    trail.confirm()
+    await trail.sign()
+    assert problems(trail.check(now=trail.now)) == [late_from("invented")]

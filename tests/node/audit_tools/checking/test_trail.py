@@ -24,6 +24,7 @@ from tests.support.node.audit_tools.checking.small_trail import (
     Members,
     SmallTrail,
     digests,
+    late_from,
     logs,
     records_in,
     sign_all_anew,
@@ -268,7 +269,7 @@ def test_new_file_of_1970_awaits_its_digest(copy: Path, capsys: pytest.CaptureFi
     status, lines = verify(copy, capsys=capsys)
     assert (status, lines[1][:23]) == (0, "not signed yet: 2 new f")
     write_records(path, [{**records_in(path)[0], "eventTime": "2027-01-15T08:00:00Z"}])
-    assert verify(copy, capsys=capsys)[1][0] == f"{file.name}: no digest names it"
+    assert verify(copy, capsys=capsys)[1][0] == f"{file.name}: {late_from('n1')}"
 
 
 def test_late_record_dated_before_the_period_is_not_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
