@@ -16,6 +16,9 @@ from keycluster.node.audit.cloudtrail import FIRST_LINK
 from keycluster.node.audit_tools.checking.digest_chain import time_of
 from keycluster.node.audit_tools.checking.digest_files import FileDamaged
 
+MISSING: Final = " missing"
+"""The end of the description of a gap that files which weren't read could fill."""
+
 
 class _Link(Struct, frozen=True, gc=False):
     node: str
@@ -112,7 +115,7 @@ def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Itera
         missing = piece.first - before.last - 1
         if missing > 0:
             lost = ", lost before they were delivered" if piece.previous == before.link else ""
-            yield piece.file, f"{_records(before.last + 1, piece.first - 1, piece.node)} missing{lost}"
+            yield piece.file, f"{_records(before.last + 1, piece.first - 1, piece.node)}{MISSING}{lost}"
         elif piece.previous != before.link:
             yield piece.file, f"record {piece.first} of {piece.node} doesn't follow on the one before it"
         before = piece

@@ -9,7 +9,8 @@
 - a node that left the region without draining its spool.
 
 Only signed evidence excuses a finding: a removal note excuses absent files, and a confirmed restore excuses a fork.
-Nothing excuses a file that differs from its digest.
+Nothing excuses a file that differs from its digest. A file that no digest lists is a finding, but not damage: it is
+dated by its newest record, so after an outage nothing distinguishes it from a file that somebody has added.
 """
 
 import hashlib
@@ -22,11 +23,10 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from itertools import zip_longest
-from typing import Final, NamedTuple
+from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from keycluster.node.audit_tools.checking.deliveries import SIGNED_WITHIN, Deliveries
 from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_digests, time_of
 from keycluster.node.audit_tools.checking.digest_files import (
     FILE_BYTES_MAX,
@@ -39,6 +39,7 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit_tools.checking.incidents import Incidents
 from keycluster.node.audit_tools.checking.record_chains import (
+    MISSING,
     ChainSegment,
     breaks_in,
     extended,
@@ -64,11 +65,17 @@ __all__ = [
 ]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
-"""The usual maximum delay from a record's creation until its file is delivered and can be listed in a digest."""
+"""Maximum expected delay from a record's creation until its file is delivered and can be listed in a digest. A
+partitioned node may take longer."""
+SIGNED_WITHIN: Final = timedelta(hours=2)
+"""Time within which a file must get a digest. It may spend an hour in the spool, and digests are hourly."""
+
 CLOCKS_WITHIN: Final = timedelta(minutes=5)
 """The tolerated lead of the region's clocks over the verifier's."""
 _UNNAMED: Final = "no digest names it"
 _DEAD_END: Final = "no later digest follows on it"
+_MISDATED: Final = "it is dated in the future, so a clock is wrong, or somebody added it"
+_OUTSIDE: Final = "; files before the checked period may explain this"
 AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
 """Prefixes of the findings that a restore causes until it is confirmed."""
 
@@ -80,13 +87,6 @@ _LATEST: Final = datetime.max.replace(tzinfo=UTC)
 
 Checked = Callable[[str, str | None], object]
 """Callback for each readable log file. It receives the name, and the SHA-256 if a trusted digest lists the file."""
-
-
-class _Listed(NamedTuple):
-    """A trusted digest's entry for a log file."""
-
-    sha256: str
-    signed_at: datetime | None
 
 
 @dataclass(slots=True)
@@ -105,8 +105,8 @@ class _Chain:
     digest_findings: list[Finding] = field(default_factory=list)
     dead_ends: list[tuple[str, str]] = field(default_factory=list)
     """Each digest without a successor, and the next digest."""
-    unnamed: dict[str, ChainSegment | None] = field(default_factory=dict)
-    """The files that no trusted digest lists, each with its first records."""
+    unnamed: dict[str, str | None] = field(default_factory=dict)
+    """The files that no trusted digest lists, each with the node that its records name."""
 
 
 def check_trail(
@@ -136,8 +136,10 @@ def check_trail(
     for chain in chains:
         check.read_chain(chain)
     times = sorted({*filter(None, map(time_of, names))})
+    now = _LATEST if now is None else now + CLOCKS_WITHIN
+    reached = max([now, *(time for chain in chains for time in chain.signed_at[-1:])])
     for chain in chains:
-        check.judge_chain(chain, times, _LATEST if now is None else now + CLOCKS_WITHIN)
+        check.judge_chain(chain, times, now, reached)
     check.finish()
     check.report.findings += (Finding(name, _UNNAMED) for name in strays)
     return check.report
@@ -192,12 +194,13 @@ class _Check:
         self._checked = checked
         self._progress = progress
         self._incidents = defaultdict[str, Incidents](Incidents)
-        self._deliveries = defaultdict[str, Deliveries](Deliveries)
         self._restores: dict[tuple[str, datetime], ConfirmedRestore] = {}
         self._timeless: set[str] = set()
         """Unsigned files dated 1970. There is no way to tell whether their digest is overdue."""
         self._claimed = Counter[str]()
         """Number of absent files that only an unsigned note explains, by region."""
+        self._delivered: dict[tuple[str, str], datetime] = {}
+        """The minute of each node's newest file, by region and node."""
 
     def read_chain(self, chain: _Chain) -> None:
         digests = check_digests(
@@ -208,11 +211,9 @@ class _Check:
         signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
         chain.signed_at = sorted(filter(None, map(time_of, signed)))
         self.report.findings += chain.digest_findings
-        named: dict[str, _Listed] = {}
-        for name, digest in digests.trusted.items():
-            self.report.fingerprints.add(digest.digest_public_key_fingerprint)
-            end = time_of(name)
-            named.update((name_in_trail(log.s3_object), _Listed(log.hash_value, end)) for log in digest.log_files)
+        trusted = digests.trusted.values()
+        self.report.fingerprints.update(digest.digest_public_key_fingerprint for digest in trusted)
+        named = {name_in_trail(log.s3_object): log.hash_value for digest in trusted for log in digest.log_files}
         absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
         self.report.findings += self._unexcused(chain, absent)
         self._read_logs(chain, named)
@@ -226,32 +227,31 @@ class _Check:
         self._claimed[chain.region] += len(left) - len(unclaimed)
         return unclaimed
 
-    def _read_logs(self, chain: _Chain, named: Mapping[str, _Listed]) -> None:
+    def _read_logs(self, chain: _Chain, named: Mapping[str, str]) -> None:
         removals, region = self._removals, chain.region
         whole_from = max(self._since, removals.signed_until(region, chain.account), removals.claimed_until(region))
         pieces: list[ChainSegment] = []
         self._files.expect(chain.logs)
         for name in chain.logs:
             self.report.logs += 1
-            listed = named.get(name)
             try:
-                inside = self._read_log(region, name, None if listed is None else listed.sha256)
+                inside = self._read_log(region, name, named.get(name))
             except FileDamaged as error:
                 self._find(name, str(error))
                 continue
-            first = inside[0] if inside else None
-            if first is not None and (time := time_of(name)) is not None:
-                self._deliveries[region].add(first, time, signed_at=None if listed is None else listed.signed_at)
             if not is_before(name, whole_from):
                 pieces += inside
-                if listed is None:
-                    chain.unnamed[name] = first
-            elif listed is None:
+                if name not in named:
+                    chain.unnamed[name] = inside[0].node if inside else None
+            elif name not in named:
                 self.report.left_out.append(name)
         if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
             pieces = list(extended(pieces, self._pieces_before_period(chain)))
-        for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
-            self._find(name, problem)
+        is_whole = whole_from == EARLIEST
+        for name, problem in breaks_in(pieces, is_whole=is_whole):
+            # A record can be dated long before its neighbours: after an outage, or after fast clocks.
+            may_be_outside = not is_whole and problem.endswith(MISSING)
+            self._find(name, problem + _OUTSIDE if may_be_outside else problem, is_damage=not may_be_outside)
 
     def _pieces_before_period(self, chain: _Chain) -> Iterator[ChainSegment]:
         """Reads the files dated just before the checked period.
@@ -283,11 +283,15 @@ class _Check:
         self._checked(name, expected)
         if expected is None and is_before(name, DATED) and all(map(is_timeless, parts)):
             self._timeless.add(name)
+        if pieces and (time := time_of(name)) is not None:
+            writer = region, pieces[0].node
+            self._delivered[writer] = max(time, self._delivered.get(writer, time))
         return pieces
 
-    def judge_chain(self, chain: _Chain, times: Sequence[datetime], now: datetime) -> None:
+    def judge_chain(self, chain: _Chain, times: Sequence[datetime], now: datetime, reached: datetime) -> None:
         """Decides whether a confirmed restore or recent delivery explains each digest without a successor and each file
-        without a digest, and reports the rest. `times` are the sorted times in all the trail's file names."""
+        without a digest, and reports the rest. `times` are the sorted times in all the trail's file names. `reached` is
+        `now`, or the date of the newest trusted digest if fast clocks have made that later."""
         incidents = self._incidents[chain.region]
         for name, restored in _forks(chain, incidents, now):
             if restored is None:
@@ -306,34 +310,34 @@ class _Check:
             restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
             if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
+            elif (time_of(name) or EARLIEST) - reached > SIGNED_WITHIN:
+                self._find(name, f"{_UNNAMED}: {_MISDATED}", is_damage=False)
             elif name in self._timeless or _awaited_digest(name, chain, times, at=at, grace=SIGNED_WITHIN):
                 self.report.unsigned.append(name)
             else:
                 unproven.append(name)
-        if chain.digest_findings:
-            self._tell_unproven(unproven, chain.digest_findings)
-        else:
-            for name in unproven:
-                self._tell_overdue(name, chain, _latest(times, now))
+        self._tell_unproven(unproven, chain)
 
     def _restore(self, region: str, time: datetime) -> ConfirmedRestore:
         return self._restores.setdefault((region, time), ConfirmedRestore(region, time))
 
-    def _tell_unproven(self, names: Sequence[str], causes: Sequence[Finding]) -> None:
-        """Reports files that no trusted digest lists, as one finding. `causes` are the findings about the digests."""
-        if names:
+    def _tell_unproven(self, names: Sequence[str], chain: _Chain) -> None:
+        """Reports files that no trusted digest lists, as one finding if the chain's digests have findings too."""
+        causes = chain.digest_findings
+        if not causes:
+            for name in names:
+                self._tell_overdue(name, chain.unnamed[name])
+        elif names:
             others = f", nor {len(names) - 1} other files" if len(names) > 1 else ""
             is_damage = any(cause.is_damage for cause in causes)
             self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
 
-    def _tell_overdue(self, name: str, chain: _Chain, newest: datetime) -> None:
-        """Reports a file that an intact chain of digests should list by the time `newest`, the end of the trail. It is
-        damage unless it may be late."""
-        records, time = chain.unnamed[name], time_of(name)
-        if records is None or time is None or not self._deliveries[chain.region].may_be_late(records, time, at=newest):
+    def _tell_overdue(self, name: str, node: str | None) -> None:
+        if node is None or time_of(name) is None:  # No node writes a file without records or without a date.
             self._find(name, _UNNAMED)
         else:
-            self._find(name, f"{_UNNAMED}: it is late from {records.node}, or somebody added it", is_damage=False)
+            outside = "" if self._since == EARLIEST else _OUTSIDE  # Fast clocks can date a file after its digest.
+            self._find(name, f"{_UNNAMED}: it is late from {node}, or somebody added it{outside}", is_damage=False)
 
     def finish(self) -> None:
         """Reports the findings that concern whole regions."""
@@ -346,7 +350,7 @@ class _Check:
             self._find(note.file, problem, is_damage=False)
         for region, incidents in sorted(self._incidents.items()):
             for node, (removed, file) in sorted(incidents.lost.items()):
-                lost = LostNode(region, node, removed, self._deliveries[region].newest.get(node))
+                lost = LostNode(region, node, removed, self._delivered.get((region, node)))
                 self.report.lost.append(lost)
                 after = "" if lost.delivered is None else f" after {lost.delivered:%Y-%m-%d %H:%M}"
                 problem = f"gap: {node} was removed at {removed:%Y-%m-%d %H:%M} without draining its spool"

@@ -43,7 +43,9 @@ def test_digests_of_a_key_that_is_newer_than_the_request_are_not_checked(made, c
     report = verification_report(DirectorySource(copy), head.region, asked, lambda done, total: None)
     assert (report.digests, report.fingerprint) == (0, None)
     # This trail's files are old enough to need a digest. Those of a region without a key are not.
-    assert {finding.problem for finding in report.findings} == {late_from("n1")}
+    assert {finding.problem for finding in report.findings} == {
+        f"{late_from('n1')}; files before the checked period may explain this"
+    }
 
 
 async def test_a_late_record_dated_the_day_before_the_period_is_not_missing(tmp_path):
@@ -59,4 +61,6 @@ async def test_a_late_record_dated_the_day_before_the_period_is_not_missing(tmp_
     report = report_of(trail, tmp_path, days=1)
     assert (report.findings, report.files) == ((), 2)
     late.unlink()
-    assert report_of(trail, tmp_path, days=1).verdict == "broken"
+    report = report_of(trail, tmp_path, days=1)
+    assert report.verdict == "incomplete"
+    assert report.findings[0].problem.startswith("record 15 of n1 is missing")

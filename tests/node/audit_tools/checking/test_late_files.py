@@ -13,7 +13,7 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.support.node.audit.digests.signed_region import HOUR_S
-from tests.support.node.audit_tools.checking.small_trail import SmallTrail, late_from
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, late_from, write_records
 from tests.support.node.audit_tools.checking.tampering import verify
 
 
@@ -66,11 +66,7 @@ async def test_a_digest_that_fast_clocks_dated_makes_no_file_overdue(trail):
     assert (report.verdict, report.unsigned) == ("sound", [file])
 
 
-@pytest.mark.parametrize(
-    ("node", "others"),
-    [("n2", ()), ("n2", ("n1",)), ("n3", ()), ("n3", ("n1", "n2"))],
-    ids=["the store", "a node", "the store, with a new node", "a new node"],
-)
+@pytest.mark.parametrize(("node", "others"), [("n2", ()), ("n2", ("n1",))], ids=["the store", "a node"])
 async def test_after_an_outage_the_trail_is_incomplete_until_the_next_digest(trail, node, others):
     await serve(trail, 6, *others)
     late = trail.deliver(1, node=node, age_s=5 * HOUR_S)
@@ -81,51 +77,57 @@ async def test_after_an_outage_the_trail_is_incomplete_until_the_next_digest(tra
     assert check(trail).verdict == "sound"
 
 
-async def test_a_digest_may_list_only_the_newer_part_of_a_backlog(trail):
-    await serve(trail, 6)
-    trail.deliver(1, node="n2")
-    await trail.sign()
-    trail.deliver(1, node="n2", age_s=6 * HOUR_S)
-    assert check(trail).verdict == "incomplete"
-
-
-async def test_a_node_may_stop_before_it_announces_a_file(trail):
-    """The file's records are a little older than those of a file that it has announced."""
-    trail.deliver(1, node="n2", age_s=600, announce=False)
-    trail.deliver(1, node="n2")
-    await serve(trail, 6, "n1")
-    assert check(trail).verdict == "incomplete"
-
-
-async def test_a_node_may_deliver_one_process_late(trail):
-    """It keeps a segment that it can't read, and delivers those of its other processes."""
-    await serve(trail, 6, "n2")
-    trail.deliver(1, node="n2", process=2, age_s=6 * HOUR_S)
-    assert check(trail).verdict == "incomplete"
-
-
-async def test_a_period_may_hide_all_signed_files_of_a_stopped_node(trail):
-    since = now_of(trail).replace(second=0, microsecond=0)
+async def test_an_added_file_is_reported_after_two_hours(trail):
     trail.deliver(1, node="n2", announce=False)
-    await serve(trail, 6, "n1")
-    assert check(trail, since=since).verdict == "incomplete"
-
-
-@pytest.mark.parametrize(("process", "last"), [(1, "broken"), (2, "incomplete")], ids=["known", "invented"])
-async def test_an_added_file_is_damage_once_its_process_has_long_had_newer_files_signed(trail, process, last):
-    trail.deliver(1, node="n2", process=process, announce=False)
     verdicts = []
-    for _ in range(4):
+    for _ in range(3):
         await serve(trail, 1, "n1", "n2")
         verdicts.append(check(trail).verdict)
-    assert verdicts == ["sound", "incomplete", "incomplete", last]
+    assert verdicts == ["sound", "incomplete", "incomplete"]
 
 
-async def test_an_added_file_breaks_a_trail_whose_digests_have_future_dates(trail):
-    await sign_with_fast_clocks(trail, 365 * 24 * 60)
-    trail.deliver(1, node="n2", announce=False)
-    await serve(trail, 6, "n2")
+@pytest.mark.parametrize("kind", ["no records", "no date"])
+async def test_a_file_that_no_node_would_write_breaks_the_trail(trail, kind):
+    file = trail.folder / trail.deliver(1, node="n3", age_s=5 * HOUR_S, announce=False)
+    if kind == "no records":
+        write_records(file, [])
+    else:
+        file.rename(file.with_name("added.json.gz"))
     assert check(trail).verdict == "broken"
+
+
+async def test_a_future_date_does_not_hide_an_added_file(trail):
+    trail.deliver(1, age_s=-3 * HOUR_S, announce=False)
+    report = check(trail)
+    assert report.verdict == "incomplete"
+    assert "dated in the future" in report.findings[0].problem
+
+
+async def test_a_future_date_is_expected_while_digests_have_them_too(trail):
+    await sign_with_fast_clocks(trail, 24 * 60)
+    trail.deliver(1, age_s=-24 * HOUR_S)
+    assert check(trail).verdict == "sound"
+
+
+async def test_a_record_dated_long_before_the_period_breaks_nothing(trail):
+    """After an outage, the new leader records the last write with its original time."""
+    since = now_of(trail).replace(second=0, microsecond=0)
+    for age_s in (0, 2 * HOUR_S, 0):
+        trail.deliver(1, node="n3", age_s=age_s)
+    await trail.sign()
+    report = check(trail, since=since)
+    assert (report.verdict, check(trail).verdict) == ("incomplete", "sound")
+    assert report.findings[0].problem == "record 2 of n3 is missing; files before the checked period may explain this"
+
+
+async def test_a_file_that_fast_clocks_dated_after_its_digest_breaks_nothing(trail):
+    trail.deliver(1, node="n3", age_s=-4 * HOUR_S)
+    await serve(trail, 2, "n1")
+    since = now_of(trail).replace(second=0, microsecond=0)
+    await serve(trail, 5, "n1")
+    report = check(trail, since=since)
+    assert (report.verdict, check(trail).verdict) == ("incomplete", "sound")
+    assert report.findings[0].problem.endswith("; files before the checked period may explain this")
 
 
 async def test_an_added_file_is_reported_although_the_trail_ends_soon_after_it(trail):

@@ -280,6 +280,7 @@ def test_late_record_dated_before_the_period_is_not_missing(tmp_path: Path, caps
     trail.deliver(1)
     late = tmp_path / trail.deliver(1, age_s=120)
     trail.deliver(1)
+    trio.run(trail.sign)
     status, lines = verify(tmp_path, "--since", since, capsys=capsys)
     assert status == 0, lines
 

@@ -54,14 +54,13 @@ class SmallTrail:
             await self.sign()
         self.deliver(1)
 
-    def deliver(self, count: int, *, age_s: int = 0, node: str = "n1", process: int = 1, announce: bool = True) -> str:
+    def deliver(self, count: int, *, age_s: int = 0, node: str = "n1", announce: bool = True) -> str:
         """Delivers a file with `count` records of events that are `age_s` old, and by default announces it."""
-        incarnation = f"{node}-{process}"
         time, self._segment = ClusterTime(self.region.machine.time - age_s * SECOND), self._segment + 1
-        records = [msgspec.msgpack.encode(self._record(time, incarnation)) for _ in range(count)]
-        heads = self._heads.get(incarnation, {})
-        packed = pack(PackRequest(REGION, node, incarnation, self._segment, encode_frame(records), heads))
-        self._heads[incarnation] = packed.heads
+        records = [msgspec.msgpack.encode(self._record(time, node)) for _ in range(count)]
+        heads = self._heads.get(node, {})
+        packed = pack(PackRequest(REGION, node, f"life of {node}", self._segment, encode_frame(records), heads))
+        self._heads[node] = packed.heads
         (file,) = packed.files
         path = self.folder / file.name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -72,9 +71,9 @@ class SmallTrail:
         self.region.machine.pass_time(60)
         return file.name
 
-    def _record(self, time: ClusterTime, incarnation: str) -> AuditRecord:
-        self._numbers[incarnation] += 1
-        return AuditRecord(ACCOUNT, self._numbers[incarnation], time, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
+    def _record(self, time: ClusterTime, node: str) -> AuditRecord:
+        self._numbers[node] += 1
+        return AuditRecord(ACCOUNT, self._numbers[node], time, "Encrypt", "", "AKIA", RequestOrigin("192.0.2.1"))
 
     async def sign(self) -> None:
         self.region.machine.pass_time(HOUR_S)
