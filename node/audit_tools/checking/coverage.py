@@ -1,7 +1,7 @@
 """Determines which files of a period can be trusted and which times the trail doesn't cover, for `confirm-restore`."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -67,7 +67,12 @@ def check_coverage(
     files = TrailFiles(sources, since=first_day(since))
     minute = since.replace(second=0, microsecond=0)
     report = check_trail(files, keys=keys, since=minute, region=region, checked=checked, progress=progress)
-    coverage.findings = [finding for finding in report.findings if not finding.problem.startswith(AFTER_RESTORE)]
+    # The records in a gap may be revocations, so it blocks the confirmation even if it may be harmless.
+    coverage.findings = [
+        replace(finding, is_damage=True) if finding.is_gap else finding
+        for finding in report.findings
+        if not finding.problem.startswith(AFTER_RESTORE)
+    ]
     # A file from the same minute as `until` may belong to the restored region.
     last_minute = until.replace(second=0, microsecond=0)
     times = filter(None, map(time_of, [*coverage.verified, *coverage.unsigned]))

@@ -15,9 +15,7 @@ from msgspec import Raw, Struct
 from keycluster.node.audit.cloudtrail import FIRST_LINK
 from keycluster.node.audit_tools.checking.digest_chain import time_of
 from keycluster.node.audit_tools.checking.digest_files import FileDamaged
-
-MISSING: Final = " missing"
-"""The end of the description of a gap that files which weren't read could fill."""
+from keycluster.node.audit_tools.checking.report import MAY_BE_OUTSIDE, Finding
 
 
 class _Link(Struct, frozen=True, gc=False):
@@ -96,11 +94,12 @@ def is_timeless(content: bytes) -> bool:
         return False
 
 
-def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Iterator[tuple[str, str]]:
-    """Yields the breaks in one account's chains: the file where each shows, and a description.
+def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Iterator[Finding]:
+    """Yields the breaks in one account's chains, each at the file where it shows.
 
     If `is_whole` is false, older files are excluded, so a chain may start at any number. So it may after cluster
-    time was set back, which can put earlier records into the period and leave later ones out.
+    time was set back, which can put earlier records into the period and leave later ones out. A gap between two
+    files is then no damage: after an outage or fast clocks, a record can be dated long before its neighbours.
     """
     before: ChainSegment | None = None
     for piece in sorted(set(pieces)):
@@ -110,14 +109,19 @@ def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Itera
         elif piece.last <= before.last:
             # The same file under two names, or delivered to two directories.
             if (piece.first, piece.last, piece.link) != (before.first, before.last, before.link):
-                yield piece.file, f"{_records(piece.first, piece.last, piece.node)} there twice, and differ"
+                yield Finding(piece.file, f"{_records(piece.first, piece.last, piece.node)} there twice, and differ")
             continue
         missing = piece.first - before.last - 1
         if missing > 0:
-            lost = ", lost before they were delivered" if piece.previous == before.link else ""
-            yield piece.file, f"{_records(before.last + 1, piece.first - 1, piece.node)}{MISSING}{lost}"
+            problem = f"{_records(before.last + 1, piece.first - 1, piece.node)} missing"
+            if piece.previous == before.link:
+                yield Finding(piece.file, f"{problem}, lost before they were delivered")
+            elif is_whole or piece.file == before.file:
+                yield Finding(piece.file, problem)
+            else:
+                yield Finding(piece.file, problem + MAY_BE_OUTSIDE, is_damage=False, is_gap=True)
         elif piece.previous != before.link:
-            yield piece.file, f"record {piece.first} of {piece.node} doesn't follow on the one before it"
+            yield Finding(piece.file, f"record {piece.first} of {piece.node} doesn't follow on the one before it")
         before = piece
 
 

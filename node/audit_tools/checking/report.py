@@ -2,6 +2,10 @@
 
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import Final
+
+MAY_BE_OUTSIDE: Final = "; files before the checked period may explain this"
+"""Appended to a finding that a check of a longer period might not make."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -12,6 +16,8 @@ class Finding:
     problem: str
     is_damage: bool = True
     """True if a file contradicts a signature. False if records, or the digests that prove them, are only missing."""
+    is_gap: bool = False
+    """True if records are missing between two files, but could be in a file that is dated before the checked period."""
 
     def __str__(self) -> str:
         return f"{self.file}: {self.problem}"

@@ -39,7 +39,6 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit_tools.checking.incidents import Incidents
 from keycluster.node.audit_tools.checking.record_chains import (
-    MISSING,
     ChainSegment,
     breaks_in,
     extended,
@@ -47,7 +46,7 @@ from keycluster.node.audit_tools.checking.record_chains import (
     pieces_in,
 )
 from keycluster.node.audit_tools.checking.removal_notes import EARLIEST, Removals, check_notes
-from keycluster.node.audit_tools.checking.report import ConfirmedRestore, Finding, LostNode, Report
+from keycluster.node.audit_tools.checking.report import MAY_BE_OUTSIDE, ConfirmedRestore, Finding, LostNode, Report
 from keycluster.node.audit_tools.reading.files import DATED
 from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
@@ -75,7 +74,6 @@ CLOCKS_WITHIN: Final = timedelta(minutes=5)
 _UNNAMED: Final = "no digest names it"
 _DEAD_END: Final = "no later digest follows on it"
 _MISDATED: Final = "it is dated in the future, so a clock is wrong, or somebody added it"
-_OUTSIDE: Final = "; files before the checked period may explain this"
 AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
 """Prefixes of the findings that a restore causes until it is confirmed."""
 
@@ -119,12 +117,14 @@ def check_trail(
     region: str | None = None,
     checked: Checked = lambda name, sha256: None,
     now: datetime | None = None,
+    is_live: bool = False,
 ) -> Report:
     """Verifies all files, or those of one region. Raises OSError.
 
     `keys` are the trusted public keys, by fingerprint. With `since`, older files are skipped and all later ones must be
     present, regardless of removal notes. `progress` receives the number of files done and the total. Files dated after
-    `now` come from fast clocks, and don't make the digest of an earlier file overdue.
+    `now` come from fast clocks, and don't make the digest of an earlier file overdue. A copy of a trail ends with its
+    newest file, but a trail that `is_live` goes on until `now`.
     """
     chains, strays = _chains_in(files, head, since or EARLIEST)
     chains = [chain for chain in chains if region in (None, chain.region)]
@@ -135,7 +135,7 @@ def check_trail(
     )
     for chain in chains:
         check.read_chain(chain)
-    times = sorted({*filter(None, map(time_of, names))})
+    times = sorted({*filter(None, [*map(time_of, names), now if is_live else None])})
     now = _LATEST if now is None else now + CLOCKS_WITHIN
     reached = max([now, *(time for chain in chains for time in chain.signed_at[-1:])])
     for chain in chains:
@@ -247,11 +247,7 @@ class _Check:
                 self.report.left_out.append(name)
         if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
             pieces = list(extended(pieces, self._pieces_before_period(chain)))
-        is_whole = whole_from == EARLIEST
-        for name, problem in breaks_in(pieces, is_whole=is_whole):
-            # A record can be dated long before its neighbours: after an outage, or after fast clocks.
-            may_be_outside = not is_whole and problem.endswith(MISSING)
-            self._find(name, problem + _OUTSIDE if may_be_outside else problem, is_damage=not may_be_outside)
+        self.report.findings += breaks_in(pieces, is_whole=whole_from == EARLIEST)
 
     def _pieces_before_period(self, chain: _Chain) -> Iterator[ChainSegment]:
         """Reads the files dated just before the checked period.
@@ -336,7 +332,7 @@ class _Check:
         if node is None or time_of(name) is None:  # No node writes a file without records or without a date.
             self._find(name, _UNNAMED)
         else:
-            outside = "" if self._since == EARLIEST else _OUTSIDE  # Fast clocks can date a file after its digest.
+            outside = "" if self._since == EARLIEST else MAY_BE_OUTSIDE  # Fast clocks can date a file after its digest.
             self._find(name, f"{_UNNAMED}: it is late from {node}, or somebody added it{outside}", is_damage=False)
 
     def finish(self) -> None:

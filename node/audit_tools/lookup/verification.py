@@ -44,7 +44,9 @@ def verification_report(
     # Without a key nothing had been signed, so any digest is newer than the request, and can't be verified.
     kinds = (DIGESTS, RECORDS) if keys else (RECORDS,)
     files = TrailFiles([source], since=first_day(since), accounts={account, REGION_ACCOUNT}, kinds=kinds)
-    report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region, now=now)
+    report = check_trail(
+        files, keys=keys, head=head, since=since, progress=progress, region=region, now=now, is_live=True
+    )
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
     findings = [finding for finding in report.findings if finding.file.startswith((digests, logs))]
     findings += (

@@ -64,3 +64,13 @@ async def test_a_late_record_dated_the_day_before_the_period_is_not_missing(tmp_
     report = report_of(trail, tmp_path, days=1)
     assert report.verdict == "incomplete"
     assert report.findings[0].problem.startswith("record 15 of n1 is missing")
+
+
+async def test_an_added_file_becomes_overdue_although_the_account_is_idle(tmp_path):
+    trail = SmallTrail(tmp_path)
+    await trail.make()
+    await trail.sign()
+    trail.deliver(1, node="invented", announce=False)
+    assert report_of(trail, tmp_path).verdict == "sound"
+    trail.region.machine.pass_time(2 * 3600)
+    assert report_of(trail, tmp_path).verdict == "incomplete"

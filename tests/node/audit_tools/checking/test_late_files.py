@@ -13,7 +13,7 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.support.node.audit.digests.signed_region import HOUR_S
-from tests.support.node.audit_tools.checking.small_trail import SmallTrail, late_from, write_records
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, late_from, records_in, write_records
 from tests.support.node.audit_tools.checking.tampering import verify
 
 
@@ -118,6 +118,23 @@ async def test_a_record_dated_long_before_the_period_breaks_nothing(trail):
     report = check(trail, since=since)
     assert (report.verdict, check(trail).verdict) == ("incomplete", "sound")
     assert report.findings[0].problem == "record 2 of n3 is missing; files before the checked period may explain this"
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        (lambda records: [records[0], records[2]], "record 2 of n3 is missing"),
+        (lambda records: [{**records[0], "eventName": "Decrypt"}, *records[1:]], "record 2 of n3 doesn't follow on"),
+    ],
+    ids=["removed", "modified"],
+)
+async def test_a_period_explains_no_break_inside_a_file(trail, change, problem):
+    since = now_of(trail).replace(second=0, microsecond=0)
+    file = trail.folder / trail.deliver(3, node="n3")
+    write_records(file, change(records_in(file)))
+    report = check(trail, since=since)
+    assert report.verdict == "broken"
+    assert report.findings[0].problem.startswith(problem)
 
 
 async def test_a_file_that_fast_clocks_dated_after_its_digest_breaks_nothing(trail):

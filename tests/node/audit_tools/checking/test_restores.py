@@ -199,3 +199,14 @@ async def test_a_restore_excuses_no_file_that_the_old_regions_last_digest_omits(
     trail.confirm()
     await trail.sign()
     assert problems(trail.check(now=trail.now)) == [late_from("invented")]
+
+
+async def test_a_deleted_unsigned_file_blocks_the_confirmation(trail: RestoredTrail) -> None:
+    """Its records might revoke something."""
+    trail.deliver(1, age_s=5 * 3600)
+    (trail.folder / trail.last_file).unlink()
+    sources = [DirectorySource(trail.folder)]
+    found = check_coverage(sources, region=REGION, keys=trail.keys, since=trail.backed_up, until=trail.restored)
+    assert [(finding.problem[:25], finding.is_damage) for finding in found.findings] == [
+        ("record 7 of n1 is missing", True)
+    ]
