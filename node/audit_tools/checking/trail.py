@@ -66,8 +66,8 @@ __all__ = [
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
 """Maximum expected delay from a record's creation until its file is delivered and can be listed in a digest. A
 partitioned node may take longer."""
-SIGNED_WITHIN: Final = timedelta(hours=2)
-"""Time within which a file must get a digest. It may spend an hour in the spool, and digests are hourly."""
+SIGNED_WITHIN: Final = timedelta(hours=2, minutes=5)
+"""Time within which a file must get a digest: an hour in the spool, an hour until the next digest, and a margin."""
 
 CLOCKS_WITHIN: Final = timedelta(minutes=5)
 """The tolerated lead of the region's clocks over the verifier's."""

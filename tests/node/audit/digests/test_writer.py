@@ -55,7 +55,7 @@ async def test_file_is_signed_before_verification_expects_it_whatever_the_period
     region.machine.pass_time(2)
     await maker.look()
     assert files_in(region.store.digests()) == ["AWSLogs/1.json.gz"]
-    assert timedelta(seconds=DELIVER_SECONDS_MAX + writer.EVERY_S_MAX) <= SIGNED_WITHIN
+    assert timedelta(seconds=DELIVER_SECONDS_MAX + writer.EVERY_S_MAX + 120) < SIGNED_WITHIN
 
 
 async def test_digests_stay_hourly_while_cluster_time_stands_still(autojump_clock: Any) -> None:

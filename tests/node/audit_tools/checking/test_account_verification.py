@@ -72,5 +72,5 @@ async def test_an_added_file_becomes_overdue_although_the_account_is_idle(tmp_pa
     await trail.sign()
     trail.deliver(1, node="invented", announce=False)
     assert report_of(trail, tmp_path).verdict == "sound"
-    trail.region.machine.pass_time(2 * 3600)
+    trail.region.machine.pass_time(2 * 3600 + 300)
     assert report_of(trail, tmp_path).verdict == "incomplete"
