@@ -28,9 +28,9 @@ from keycluster.console.security import SecurityMiddleware, tokens_match
 from keycluster.console.sessions import Session, Sessions
 from keycluster.console.settings import Settings
 from keycluster.console.templating import static_files
-from keycluster.console.unread_body import DiscardUnreadBody
+from keycluster.console.unread_body import BODY_S_MAX, DiscardUnreadBody
 
-REQUEST_S_MAX: Final = 60.0
+REQUEST_S_MAX: Final = BODY_S_MAX
 
 STALE_FORM: Final = Failure(403, "The form has expired", "Nothing was changed. Reload the page and try again.")
 NO_SUCH_PAGE: Final = Failure(404, "Not found", "The console has no page at this address.")

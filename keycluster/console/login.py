@@ -28,10 +28,11 @@ from keycluster.console.security import set_cookie, tokens_match
 from keycluster.console.sessions import Session, Sessions, TooManySessions, digest
 from keycluster.console.settings import RegionAddress, Settings
 from keycluster.console.templating import templates
+from keycluster.console.unread_body import BODY_S_MAX
 
 FORM_BYTES_MAX: Final = 16 * 1024
 FORM_COOKIE_S: Final = 24 * 3600
-ATTEMPT_S_MAX: Final = 60.0
+ATTEMPT_S_MAX: Final = BODY_S_MAX
 LOCAL_PATH: Final = re.compile(r"/(?!/)[!-\[\]-~]{0,2000}")
 """Printable ASCII without backslashes. Browsers read `//host` and `/\\host` as another site."""
 

@@ -11,7 +11,7 @@ from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 BODY_S_MAX: Final = 60.0
-"""Counted from the start of the request. It matches `app.REQUEST_S_MAX` and `login.ATTEMPT_S_MAX`."""
+"""Counted from the start of the request. Pages and logins have the same limit, as they read the body too."""
 
 
 class DiscardUnreadBody:
