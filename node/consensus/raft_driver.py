@@ -365,6 +365,9 @@ class RaftDriver:
             version=region_version(stores.state.view),
         )
         self._snapshots.erase_incoming()
+        # The snapshot may have skipped a version upgrade or a purge, and the database files still hold the old pages.
+        self._scrub_due = True
+        self._applied_some.set()
         self.pump()
 
     def _accept(self, rows: StateReader) -> None:

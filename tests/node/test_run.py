@@ -12,9 +12,11 @@ import trio
 from keycluster.cli.common.node_process import failure_of
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
 from keycluster.cluster.schema.region.members import MemberRole, load_member
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import KeyId
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.limits import NEWCOMERS
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.identity.pki import AuthorityName
@@ -83,7 +85,16 @@ async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
         for running in region.running.values():
             running.node.member.driver.retention = LogRetention(kept=8, slack=4)
         killed = region.node("n2")
+        await region.until(lambda: region_version(killed.member.stores.state.view) == KNOWN.newest)
+        await region.until(lambda: not killed.member.driver.unwanted())  # A pending erasure would hide a missing one.
+        old_key = await region.create_key("n2")
         await region.kill("n2")
+        log_folder = killed.member.stores.folder / "log"
+
+        def has_old_entry() -> bool:
+            return any(old_key.encode() in path.read_bytes() for path in log_folder.iterdir())
+
+        assert has_old_entry()
         stopped_at = killed.member.stores.log.last_index
         keys = [await region.create_key("n1")]  # Its place in the log is kept until it counts as dead.
         while region.node("n0").member.stores.log.first_index <= stopped_at + 1:
@@ -95,6 +106,7 @@ async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
         assert region.has("n2", await region.create_key("n2"))
         stores = [region.node(name).member.stores for name in region.running]
         await region.until(lambda: not any(path.exists() for each in stores for path in each.leftovers))
+        await region.until(lambda: not has_old_entry())
 
 
 @pytest.mark.slow

@@ -138,6 +138,10 @@ class Bench:
         self.first_index = upto + 1
         self.note(f"compact {upto}")
 
+    def scrub(self) -> bool:
+        self.note("scrub")
+        return True
+
     def reset_to(self, snapshot: SnapshotMeta) -> None:
         self.note(f"reset to {snapshot.index}")
 
@@ -265,7 +269,8 @@ async def test_a_snapshot_is_installed_after_all_that_was_to_be_written_and_appl
     await settle_down()
     done = [event for event in bench.events if event.split()[0] in {"persisted", "applied", "install", "reset"}]
     assert done == ["applied 1", "persisted 1", "persisted 2", "install 9", "reset to 9"]
-    assert bench.events[-4:] == ["refresh", "all caches dropped", "installed 9", "remove in"]
+    assert bench.events[-6:-3] == ["refresh", "all caches dropped", "installed 9"]
+    assert sorted(bench.events[-3:]) == ["remove in", "scrub", "scrub"]
 
 
 async def test_a_refused_snapshot_leaves_the_log_alone(bench: Bench) -> None:
