@@ -158,7 +158,7 @@ class RaftDriver:
         self._until_tick = trio.CancelScope()
         self._rest = IdleTicker(replica, asked_at or clock.now)
         self._ticked_at = clock.now()
-        self._scrub_due = stores.log.risen_at > 0
+        self._scrub_due = False
         self._purge_upto = LogIndex(0)
 
     def purge(self, upto: LogIndex) -> None:
@@ -247,7 +247,6 @@ class RaftDriver:
         for entry in write.entries:
             if entry.kind is EntryKind.VERSION:
                 self._rise_to(decode_version(entry.payload))
-                self._scrub_due = True
         self._stores.log.write(
             hard_state=write.hard_state,
             truncate_from=write.truncate_from,
@@ -385,6 +384,7 @@ class RaftDriver:
             self._applied_some = trio.Event()
             upto = self._compactable()
             if upto is not None:
+                self._scrub_due |= self.unwanted() > 0
                 async with self._log_lock:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
             if self._scrub_due and not self.unwanted():

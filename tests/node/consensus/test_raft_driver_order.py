@@ -136,6 +136,8 @@ class Bench:
 
     def compact(self, upto: LogIndex) -> None:
         self.first_index = upto + 1
+        if self.risen_at <= upto:
+            self.risen_at = LogIndex(0)
         self.note(f"compact {upto}")
 
     def scrub(self) -> bool:
@@ -271,6 +273,14 @@ async def test_a_snapshot_is_installed_after_all_that_was_to_be_written_and_appl
     assert done == ["applied 1", "persisted 1", "persisted 2", "install 9", "reset to 9"]
     assert bench.events[-6:-3] == ["refresh", "all caches dropped", "installed 9"]
     assert sorted(bench.events[-3:]) == ["remove in", "scrub", "scrub"]
+
+
+async def test_the_stores_are_scrubbed_after_an_upgrade_is_compacted(bench: Bench) -> None:
+    """This must not depend on a request made earlier, which a scrub before the compaction could have used up."""
+    bench.risen_at = LogIndex(1)
+    bench.hand_out(committed=[entry(1)])
+    await settle_down()
+    assert [event for event in bench.events if event in {"compact 1", "scrub"}] == ["compact 1", "scrub", "scrub"]
 
 
 async def test_a_refused_snapshot_leaves_the_log_alone(bench: Bench) -> None:
