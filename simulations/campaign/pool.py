@@ -25,6 +25,8 @@ DIED = "worker-died"
 NO_END = "no-end"
 """Reported in place of a checker's name for a run that exceeded the time limit."""
 
+START_S_MAX = 120.0
+"""The limit on a worker's imports, which don't count against the limit of its first run."""
 READ_BYTES = 1 << 16
 STDERR_LINES = 5  # The number of lines of a dead worker's standard error that are reported.
 
@@ -169,12 +171,15 @@ class Pool:
             (idle.pop() if idle else self._start()).begin(job)
 
     def _poll(self, busy: list[Worker]) -> list[JobResult]:
-        ends = min(worker.began for worker in busy) + self._limit_s
+        ends = min(worker.began + self._limit_of(worker) for worker in busy)
         readable = {key.data for key, _ in self._selector.select(max(0.0, ends - time.monotonic()))}
         done = [self._read(worker) for worker in readable]
         now = time.monotonic()
-        done += [self._overdue(w) for w in busy if w.job is not None and now - w.began >= self._limit_s]
+        done += [self._overdue(w) for w in busy if w.job is not None and now - w.began >= self._limit_of(w)]
         return [one for one in done if one is not None]
+
+    def _limit_of(self, worker: Worker) -> float:
+        return self._limit_s if worker.has_started else START_S_MAX
 
     def _read(self, worker: Worker) -> JobResult | None:
         lines = worker.read()
@@ -199,7 +204,7 @@ class Pool:
 
     def _overdue(self, worker: Worker) -> JobResult | None:
         self._end(worker)
-        return self._failed(worker, NO_END, f"the run didn't end within {self._limit_s:g} s of wall time")
+        return self._failed(worker, NO_END, f"the run didn't end within {self._limit_of(worker):g} s of wall time")
 
     def _failed(self, worker: Worker, checker: str, message: str) -> JobResult | None:
         job, worker.job = worker.job, None

@@ -99,3 +99,12 @@ def test_a_worker_ends_with_its_input(toy: str, spec: RunSpec) -> None:
     assert process.wait(timeout=30) == 0
     assert time.monotonic() - began < 30
     process.stdout.close()
+
+
+@pytest.mark.slow
+def test_a_workers_start_does_not_count_against_its_first_run(toy, spec, tmp_path, monkeypatch) -> None:
+    (tmp_path / "slow_start.py").write_text(f"import time\nfrom {toy} import SUPPORTED, run\ntime.sleep(1.5)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with Pool("slow_start", workers=1, limit_s=1.0) as pool:
+        [done] = pool.completed(jobs(spec, 3))
+    assert done.report.trace_sha256
