@@ -204,7 +204,12 @@ class Pool:
 
     def _overdue(self, worker: Worker) -> JobResult | None:
         self._end(worker)
-        return self._failed(worker, NO_END, f"the run didn't end within {self._limit_of(worker):g} s of wall time")
+        if worker.has_started:
+            return self._failed(worker, NO_END, f"the run didn't end within {self._limit_s:g} s of wall time")
+        problem = f"the worker didn't start within {START_S_MAX:g} s"
+        if not self._has_started:
+            raise WorkerWontStart(problem)
+        return self._failed(worker, NO_END, problem)
 
     def _failed(self, worker: Worker, checker: str, message: str) -> JobResult | None:
         job, worker.job = worker.job, None

@@ -108,3 +108,11 @@ def test_a_workers_start_does_not_count_against_its_first_run(toy, spec, tmp_pat
     with Pool("slow_start", workers=1, limit_s=1.0) as pool:
         [done] = pool.completed(jobs(spec, 3))
     assert done.report.trace_sha256
+
+
+def test_a_simulator_that_hangs_while_it_loads_is_an_error(spec, tmp_path, monkeypatch) -> None:
+    (tmp_path / "no_start.py").write_text("import time\ntime.sleep(60)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("keycluster.simulations.campaign.pool.START_S_MAX", 0.2)
+    with Pool("no_start", workers=1, limit_s=20) as pool, pytest.raises(WorkerWontStart, match="didn't start"):
+        list(pool.completed(jobs(spec, 3)))
