@@ -223,6 +223,19 @@ def test_snapshot_install_crashed_at_each_write_leaves_old_or_new(keys: StateKey
     assert {(False, False), (True, False), (True, True)} <= outcomes
 
 
+def test_finishing_an_interrupted_installation_erases_the_old_log(disk: CrashDisk, keys: StateKeys) -> None:
+    sender = StateStore.create(disk, SENDER, keys, membership=MEMBERS)
+    fill(sender, range(1, 60))
+    receiver = StateStore.create(disk, RECEIVER, keys, membership=MEMBERS)
+    LogStore.create(disk, LOG, keys).write(entries=[entry(1, b"an old secret")])
+    receiver.install_snapshot(OUT, sender.write_snapshot(OUT))
+    disk.crash()
+    receiver, log = StateStore.open(disk, RECEIVER, keys), LogStore.open(disk, LOG, keys)
+    assert any(b"an old secret" in content for content in disk.files().values())
+    join_up(log, receiver, folder=Path("/receiver"))
+    assert not any(b"an old secret" in content for content in disk.files().values())
+
+
 def test_log_and_state_that_belong_together_join_up(disk: CrashDisk, keys: StateKeys, receiver: StateStore) -> None:
     """The state may lag behind the log, and the log be compacted up to the state."""
     log = LogStore.create(disk, LOG, keys)
