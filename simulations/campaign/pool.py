@@ -32,7 +32,7 @@ STDERR_LINES = 5  # The number of lines of a dead worker's standard error that a
 
 
 class WorkerWontStart(Exception):
-    """A worker couldn't load the simulator. The message is the last line of its standard error."""
+    """No worker could start. The message is the last line of its standard error, or says that it timed out."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@
 - a node that left the region without draining its spool.
 
 Only signed evidence excuses a finding: a removal note excuses absent files, and a confirmed restore excuses a fork.
-Nothing excuses a file that differs from its digest. A file that no digest lists is a finding, but not damage: it is
-dated by its newest record, so after an outage nothing distinguishes it from a file that somebody has added.
+Nothing excuses a file that differs from its digest. A well-formed file whose digest is overdue is a finding, but not
+damage: it is dated by its newest record, so after an outage nothing distinguishes it from an added file.
 """
 
 import hashlib
@@ -286,8 +286,8 @@ class _Check:
 
     def judge_chain(self, chain: _Chain, times: Sequence[datetime], now: datetime, reached: datetime) -> None:
         """Decides whether a confirmed restore or recent delivery explains each digest without a successor and each file
-        without a digest, and reports the rest. `times` are the sorted times in all the trail's file names. `reached` is
-        `now`, or the date of the newest trusted digest if fast clocks have made that later."""
+        without a digest, and reports the rest. `times` are the sorted times in all the trail's file names, and the
+        present if the trail is live. `reached` is `now`, or the newest trusted digest's date if that is later."""
         incidents = self._incidents[chain.region]
         for name, restored in _forks(chain, incidents, now):
             if restored is None:
