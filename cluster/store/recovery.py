@@ -39,7 +39,6 @@ def join_up(log: LogStore, state: StateStore, *, folder: Path) -> None:
             f"the state holds entry {meta.index} of term {meta.term}, but the log ends at {log.last_index} without it",
         )
     log.reset_to(meta)
-    log.scrub()  # The crash also prevented the erasure of the old entries from the file.
 
 
 def apply_decided(log: LogStore, state: StateStore, apply_one: Callable[[StateTx, Entry], object]) -> None:

@@ -9,13 +9,14 @@ snapshot is created:
 - The apply loop applies committed entries to the key state, and installs snapshots. It pauses while the members vote on
   a command (`cluster/apply_voting.py`).
 - The snapshot loop creates snapshots, and reads and writes their chunks (`snapshot_files.py`).
-- The tidy loop compacts the log and erases snapshots that are no longer needed.
+- The tidy loop compacts the log, scrubs the stores' WALs, and erases snapshots that are no longer needed.
 
 A batch of entries is applied in this order (rule L5): it is committed on disk; the node's other processes advance to it
 (`state_applier.py`); then, in one event loop step, the view advances, caches are invalidated and the replica is
 notified. So *applied* means visible to every reader.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -53,6 +54,7 @@ from keycluster.node.data_directory import Stores
 TICK_S_MAX = 0.35  # Upper bound on the tick interval, in case the replica ever requests its next tick too late.
 TICK_S_MIN = 0.0005  # Keeps ticks from using up the CPU. A late tick affects latency but never safety.
 APPLY_ENTRIES_MAX = 256  # Per transaction. Bounds how long readers wait for new state.
+SCRUB_RETRY_S = 5.0  # An idle region applies no entry that would cause another attempt.
 
 # The Raft core bounds the bytes in these queues (raft/config.py), so a full queue is a bug.
 WRITES_WAITING_MAX = 100_000
@@ -158,7 +160,7 @@ class RaftDriver:
         self._until_tick = trio.CancelScope()
         self._rest = IdleTicker(replica, asked_at or clock.now)
         self._ticked_at = clock.now()
-        self._scrub_due = False
+        self._scrub_due = True  # The previous process may have crashed before a scrub.
         self._purge_upto = LogIndex(0)
 
     def purge(self, upto: LogIndex) -> None:
@@ -380,18 +382,22 @@ class RaftDriver:
 
     async def _tidy_loop(self) -> None:
         while True:
-            await self._applied_some.wait()
+            is_blocked = False
+            if self._scrub_due and not self.unwanted():
+                self._scrub_due = False  # Cleared before the scrub, during which it may be set again.
+                is_blocked = not await self._scrub()
+                self._scrub_due |= is_blocked
+            self._snapshots.tidy()
+            with trio.move_on_after(SCRUB_RETRY_S if is_blocked else math.inf) as waiting:
+                await self._applied_some.wait()
+            if waiting.cancelled_caught:
+                continue
             self._applied_some = trio.Event()
             upto = self._compactable()
             if upto is not None:
                 self._scrub_due |= self.unwanted() > 0
                 async with self._log_lock:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
-            if self._scrub_due and not self.unwanted():
-                self._scrub_due = False  # Cleared before the scrub, during which it may be set again.
-                if not await self._scrub():
-                    self._scrub_due = True
-            self._snapshots.tidy()
 
     def _compactable(self) -> LogIndex | None:
         """Returns the index up to which `retention` allows compaction, or None if compacting isn't worthwhile yet."""

@@ -223,7 +223,7 @@ def test_snapshot_install_crashed_at_each_write_leaves_old_or_new(keys: StateKey
     assert {(False, False), (True, False), (True, True)} <= outcomes
 
 
-def test_finishing_an_interrupted_installation_erases_the_old_log(disk: CrashDisk, keys: StateKeys) -> None:
+def test_a_scrub_after_an_interrupted_installation_erases_the_old_log(disk: CrashDisk, keys: StateKeys) -> None:
     sender = StateStore.create(disk, SENDER, keys, membership=MEMBERS)
     fill(sender, range(1, 60))
     receiver = StateStore.create(disk, RECEIVER, keys, membership=MEMBERS)
@@ -233,6 +233,7 @@ def test_finishing_an_interrupted_installation_erases_the_old_log(disk: CrashDis
     receiver, log = StateStore.open(disk, RECEIVER, keys), LogStore.open(disk, LOG, keys)
     assert any(b"an old secret" in content for content in disk.files().values())
     join_up(log, receiver, folder=Path("/receiver"))
+    assert log.scrub()
     assert not any(b"an old secret" in content for content in disk.files().values())
 
 

@@ -66,6 +66,7 @@ class Bench:
         self.risen_at = LogIndex(0)
         self.next_snapshot = 0
         self.has_room = True
+        self.has_reader = False
         config = SimpleNamespace(election_ns=300 * MILLISECOND)
         self.core = SimpleNamespace(
             progress={}, retain_above=LogIndex(10**9), config=config, decisions=DecisionIndex(), commit_index=0
@@ -142,7 +143,7 @@ class Bench:
 
     def scrub(self) -> bool:
         self.note("scrub")
-        return True
+        return not self.has_reader
 
     def reset_to(self, snapshot: SnapshotMeta) -> None:
         self.note(f"reset to {snapshot.index}")
@@ -227,6 +228,8 @@ class Bench:
 async def bench(nursery: trio.Nursery) -> Bench:
     made = Bench()
     await nursery.start(made.driver.run)
+    await trio.testing.wait_all_tasks_blocked()
+    made.events.clear()  # The scrubs at start-up.
     return made
 
 
@@ -281,6 +284,28 @@ async def test_the_stores_are_scrubbed_after_an_upgrade_is_compacted(bench: Benc
     bench.hand_out(committed=[entry(1)])
     await settle_down()
     assert [event for event in bench.events if event in {"compact 1", "scrub"}] == ["compact 1", "scrub", "scrub"]
+
+
+async def test_the_stores_are_scrubbed_at_start_up(nursery: trio.Nursery) -> None:
+    """A crash may have come between the deletion of data and its scrub."""
+    bench = Bench()
+    await nursery.start(bench.driver.run)
+    await settle_down()
+    assert bench.events == ["scrub", "scrub"]
+
+
+async def test_a_scrub_that_a_reader_blocks_is_retried_in_an_idle_region(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    """The attempts end with the first success, and don't compact the log."""
+    bench = Bench()
+    bench.has_reader, bench.view.applied_index = True, LogIndex(10**6)
+    await nursery.start(bench.driver.run)
+    await trio.sleep(1.5 * raft_driver.SCRUB_RETRY_S)
+    assert bench.events == ["scrub", "scrub"]  # Two attempts, both on the log.
+    bench.has_reader = False
+    await trio.sleep(3 * raft_driver.SCRUB_RETRY_S)
+    assert bench.events[2:] == ["scrub", "scrub"]  # The log and the state.
 
 
 async def test_a_refused_snapshot_leaves_the_log_alone(bench: Bench) -> None:
