@@ -170,6 +170,8 @@ class Database:
                 copy_database(self.writer, source)
             except apsw.FullError as error:
                 raise DiskFull(self.path, str(error)) from error
+            except apsw.BusyError as error:
+                raise StoreLocked(self.path.parent) from error
             except apsw.Error as error:
                 self._failed = StoreFailed(self.path, f"{type(error).__name__}: {error}")
                 raise self._failed from error

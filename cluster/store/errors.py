@@ -28,7 +28,6 @@ _DISK_ERRORS = (
     apsw.ReadOnlyError,
     apsw.PermissionsError,
     apsw.AuthError,
-    apsw.BusyError,
     apsw.LockedError,
     apsw.ProtocolError,
     apsw.NoLFSError,
@@ -95,6 +94,8 @@ def translated(error: Exception, path: Path) -> Exception:
         return error
     if isinstance(error, UnicodeDecodeError):
         return StoreDamaged(path, "a stored value has the wrong type")
+    if isinstance(error, apsw.BusyError):
+        return StoreLocked(path.parent)
     what = f"{type(error).__name__}: {error}"
     if isinstance(error, apsw.FullError):
         return DiskFull(path, what)

@@ -4,11 +4,14 @@ import os
 import stat
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
+from keycluster.cluster.store import database
 from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.errors import StoreLocked
 from keycluster.cluster.store.log import LogStore
@@ -56,6 +59,39 @@ def test_store_files_are_for_their_owner_only(real_disk: RealDisk, keys: StateKe
     assert set(modes.values()) == {0o600}
     log.close()
     state.close()
+
+
+def test_a_store_that_another_program_reads_is_reported_as_in_use(
+    real_disk: RealDisk, keys: StateKeys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error doesn't blame the disk, and the store opens whole once the reader has left."""
+    monkeypatch.setattr(database, "BUSY_MS", 10)
+    log = LogStore.create(real_disk, tmp_path, keys)
+    with closing(apsw.Connection(str(tmp_path / "log.db"))) as reader:
+        reader.execute("BEGIN; SELECT count(*) FROM sqlite_schema").fetchall()
+        log.write(entries=[Entry(Term(1), LogIndex(1), EntryKind.COMMAND, b"")])
+        log.close()
+        with pytest.raises(StoreLocked, match="in use by another process"):
+            LogStore.open(real_disk, tmp_path, keys)
+    with closing(LogStore.open(real_disk, tmp_path, keys)) as log:
+        assert log.last_index == 1
+
+
+def test_a_snapshot_installation_that_another_program_blocks_does_not_blame_the_disk(
+    real_disk: RealDisk, keys: StateKeys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "BUSY_MS", 10)
+    members, path = Membership((NodeId("a"),)), tmp_path / "snapshot"
+    with closing(StateStore.create(real_disk, tmp_path / "sender", keys, membership=members)) as sender:
+        sender.apply([Entry(Term(1), LogIndex(1), EntryKind.COMMAND, b"")], lambda tx, entry: tx.put(1, b"k", b"v"))
+        meta = sender.write_snapshot(path)
+    with (
+        closing(StateStore.create(real_disk, tmp_path / "receiver", keys, membership=members)) as receiver,
+        closing(apsw.Connection(str(tmp_path / "receiver" / "state.db"))) as writer,
+    ):
+        writer.execute("BEGIN IMMEDIATE")
+        with pytest.raises(StoreLocked, match="in use by another process"):
+            receiver.install_snapshot(path, meta)
 
 
 @pytest.mark.slow
