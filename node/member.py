@@ -366,6 +366,7 @@ class Member:
             "clock": clock_warning(self.replica, self._clock.now()),
             "disk": self._work.warning(),
             "room": self._room.warning(),
+            "scrub": self.driver.scrubber.warning(),
             "deletions": deletions_held_warning(view),
             "destruction": destruction_warning(view, median),
             "time": time_ahead_warning(view, median) or correction_warning(view),

@@ -9,7 +9,7 @@ snapshot is created:
 - The apply loop applies committed entries to the key state, and installs snapshots. It pauses while the members vote on
   a command (`cluster/apply_voting.py`).
 - The snapshot loop creates snapshots, and reads and writes their chunks (`snapshot_files.py`).
-- The tidy loop compacts the log, scrubs the stores' WALs, and erases snapshots that are no longer needed.
+- The tidy loop compacts the log, scrubs the stores (`scrubber.py`), and erases snapshots that are no longer needed.
 
 A batch of entries is applied in this order (rule L5): it is committed on disk; the node's other processes advance to it
 (`state_applier.py`); then, in one event loop step, the view advances, caches are invalidated and the replica is
@@ -46,15 +46,16 @@ from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, Nod
 from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox
 from keycluster.node.consensus.idle_ticker import IdleTicker
+from keycluster.node.consensus.scrubber import Scrubber
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
 from keycluster.node.consensus.state_applier import ServerProcesses, StateApplier, Touched
 from keycluster.node.consensus.store_executor import StoreExecutor
-from keycluster.node.data_directory import Stores
+from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, Stores
 
 TICK_S_MAX = 0.35  # Upper bound on the tick interval, in case the replica ever requests its next tick too late.
 TICK_S_MIN = 0.0005  # Keeps ticks from using up the CPU. A late tick affects latency but never safety.
 APPLY_ENTRIES_MAX = 256  # Per transaction. Bounds how long readers wait for new state.
-SCRUB_RETRY_S = 5.0  # An idle region applies no entry that would cause another attempt.
+SCRUB_RETRY_S = 5.0  # Between retries of a blocked scrub. An idle region applies no entries that would trigger one.
 
 # The Raft core bounds the bytes in these queues (raft/config.py), so a full queue is a bug.
 WRITES_WAITING_MAX = 100_000
@@ -142,6 +143,11 @@ class RaftDriver:
         self._work = work
         self._borrowers = borrowers
         self.state = StateApplier(stores.state, work, borrowers)
+        scrubs = {
+            stores.folder / LOG_FOLDER: lambda: work.run(stores.log.scrub),
+            stores.folder / STATE_FOLDER: self.state.scrub,
+        }
+        self.scrubber = Scrubber(scrubs, clock)
         self._apply_entry = apply_entry
         self._send = send
         self._listener = listener
@@ -160,13 +166,13 @@ class RaftDriver:
         self._until_tick = trio.CancelScope()
         self._rest = IdleTicker(replica, asked_at or clock.now)
         self._ticked_at = clock.now()
-        self._scrub_due = True  # The previous process may have crashed before a scrub.
         self._purge_upto = LogIndex(0)
 
     def purge(self, upto: LogIndex) -> None:
         """Schedules erasure of the log up to `upto`, and of deleted state data, once no live member needs
         the entries."""
-        self._purge_upto, self._scrub_due = max(upto, self._purge_upto), True
+        self._purge_upto = max(upto, self._purge_upto)
+        self.scrubber.schedule()
         self._applied_some.set()
 
     def receive(self, sender: NodeId, messages: Sequence[ReplicaMessage]) -> None:
@@ -367,7 +373,7 @@ class RaftDriver:
         )
         self._snapshots.erase_incoming()
         # The snapshot may have skipped a version upgrade or a purge, and the database files still hold the old pages.
-        self._scrub_due = True
+        self.scrubber.schedule()
         self._applied_some.set()
         self.pump()
 
@@ -382,11 +388,7 @@ class RaftDriver:
 
     async def _tidy_loop(self) -> None:
         while True:
-            is_blocked = False
-            if self._scrub_due and not self.unwanted():
-                self._scrub_due = False  # Cleared before the scrub, during which it may be set again.
-                is_blocked = not await self._scrub()
-                self._scrub_due |= is_blocked
+            is_blocked = not self.unwanted() and not await self.scrubber.scrub_due()
             self._snapshots.tidy()
             with trio.move_on_after(SCRUB_RETRY_S if is_blocked else math.inf) as waiting:
                 await self._applied_some.wait()
@@ -395,7 +397,8 @@ class RaftDriver:
             self._applied_some = trio.Event()
             upto = self._compactable()
             if upto is not None:
-                self._scrub_due |= self.unwanted() > 0
+                if self.unwanted():
+                    self.scrubber.schedule()
                 async with self._log_lock:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
 
@@ -422,10 +425,6 @@ class RaftDriver:
         """
         log = self._stores.log
         return max(log.risen_at, self._purge_upto if self._purge_upto >= log.first_index else LogIndex(0))
-
-    async def _scrub(self) -> bool:
-        """Erases compacted and deleted data from the stores' WALs. Returns False if this must be retried."""
-        return await self._work.run(self._stores.log.scrub) and await self.state.scrub()
 
 
 def newest_stamp(view: StateView) -> tuple[ClusterTime, int]:

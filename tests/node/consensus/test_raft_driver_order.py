@@ -287,7 +287,7 @@ async def test_the_stores_are_scrubbed_after_an_upgrade_is_compacted(bench: Benc
 
 
 async def test_the_stores_are_scrubbed_at_start_up(nursery: trio.Nursery) -> None:
-    """A crash may have come between the deletion of data and its scrub."""
+    """Start-up recovery may have reset the log, whose files then still hold the old entries."""
     bench = Bench()
     await nursery.start(bench.driver.run)
     await settle_down()
@@ -297,15 +297,15 @@ async def test_the_stores_are_scrubbed_at_start_up(nursery: trio.Nursery) -> Non
 async def test_a_scrub_that_a_reader_blocks_is_retried_in_an_idle_region(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """The attempts end with the first success, and don't compact the log."""
+    """Retries stop after the first success, and don't compact the log."""
     bench = Bench()
     bench.has_reader, bench.view.applied_index = True, LogIndex(10**6)
     await nursery.start(bench.driver.run)
     await trio.sleep(1.5 * raft_driver.SCRUB_RETRY_S)
-    assert bench.events == ["scrub", "scrub"]  # Two attempts, both on the log.
+    assert bench.events == ["scrub"] * 4  # Two attempts on each store.
     bench.has_reader = False
     await trio.sleep(3 * raft_driver.SCRUB_RETRY_S)
-    assert bench.events[2:] == ["scrub", "scrub"]  # The log and the state.
+    assert bench.events == ["scrub"] * 6
 
 
 async def test_a_refused_snapshot_leaves_the_log_alone(bench: Bench) -> None:
