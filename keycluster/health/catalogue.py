@@ -229,7 +229,7 @@ CHECKS: Final = (
         Needs.CONDITIONS,
         subjects={
             "deletions": _warning("Confirm the restore or the time, once you have checked it."),
-            "scrub": _warning("Stop the other program. The node then erases the data by itself."),
+            "scrub": _warning("Find the program with fuser. Once it ends, the node erases the data."),
             "rotation": _warning("Start or remove the voters that are away. Otherwise the leader's log says why."),
             "void": _warning("Report the bug, and repeat what the failed calls should have done."),
             "apply": _critical("Start all voters, with one release."),

@@ -388,7 +388,7 @@ class RaftDriver:
 
     async def _tidy_loop(self) -> None:
         while True:
-            is_blocked = not self.unwanted() and not await self.scrubber.scrub_due()
+            is_blocked = not await self.scrubber.run_pending()
             self._snapshots.tidy()
             with trio.move_on_after(SCRUB_RETRY_S if is_blocked else math.inf) as waiting:
                 await self._applied_some.wait()

@@ -8,7 +8,7 @@ from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, Instant
 
 BLOCKED_MINUTES_MAX: Final = 10
-"""A scrub that is blocked for longer causes a warning. Writing a snapshot or a backup blocks one too, but briefly."""
+"""If a scrub stays blocked for longer than this, the node warns. Snapshots and backups block scrubs only briefly."""
 
 
 class Scrubber:
@@ -18,32 +18,32 @@ class Scrubber:
         """`scrubs` maps each store's directory to the function that scrubs it and returns whether that succeeded."""
         self._scrubs = scrubs
         self._clock = clock
-        self._due = set(scrubs)  # Start-up recovery may have reset the log or applied entries.
+        self._pending = set(scrubs)  # Start-up recovery may have reset the log or applied entries.
         self._blocked_since: dict[Path, Instant] = {}
 
     def schedule(self) -> None:
         """Marks all stores as needing a scrub."""
-        self._due.update(self._scrubs)
+        self._pending.update(self._scrubs)
 
-    async def scrub_due(self) -> bool:
-        """Scrubs each store that needs it. Returns False if one was blocked, so that the call must be repeated."""
-        for folder, scrub in self._scrubs.items():
-            if folder not in self._due:
+    async def run_pending(self) -> bool:
+        """Scrubs each store that needs it. Returns False if one was blocked: call it again later."""
+        for directory, scrub in self._scrubs.items():
+            if directory not in self._pending:
                 continue
-            self._due.remove(folder)  # Before the scrub, during which another may be scheduled.
+            self._pending.remove(directory)  # Before the scrub, during which another may be scheduled.
             if await scrub():
-                self._blocked_since.pop(folder, None)
+                self._blocked_since.pop(directory, None)
             else:
-                self._due.add(folder)
-                self._blocked_since.setdefault(folder, self._clock.now())
+                self._pending.add(directory)
+                self._blocked_since.setdefault(directory, self._clock.now())
         return not self._blocked_since
 
     def warning(self) -> str | None:
         """Returns a warning if a store's scrub has been blocked for too long, or None."""
-        for folder, since in self._blocked_since.items():
+        for directory, since in self._blocked_since.items():
             if self._clock.now() - since > BLOCKED_MINUTES_MAX * 60 * SECOND:
                 return (
-                    f"a reader has kept this node from erasing deleted data in {folder} for over "
+                    f"a reader has kept this node from erasing deleted data in {directory} for over "
                     f"{BLOCKED_MINUTES_MAX} minutes: stop any other program that has the database open"
                 )
         return None

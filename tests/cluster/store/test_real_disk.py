@@ -64,7 +64,7 @@ def test_store_files_are_for_their_owner_only(real_disk: RealDisk, keys: StateKe
 def test_a_store_that_another_program_reads_is_reported_as_in_use(
     real_disk: RealDisk, keys: StateKeys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The error doesn't blame the disk, and the store opens whole once the reader has left."""
+    """The error doesn't blame the disk, and the store opens with all its entries after the reader closes."""
     monkeypatch.setattr(database, "BUSY_MS", 10)
     log = LogStore.create(real_disk, tmp_path, keys)
     with closing(apsw.Connection(str(tmp_path / "log.db"))) as reader:

@@ -308,6 +308,18 @@ async def test_a_scrub_that_a_reader_blocks_is_retried_in_an_idle_region(
     assert bench.events == ["scrub"] * 6
 
 
+async def test_a_purge_that_waits_delays_no_scrub(bench: Bench) -> None:
+    """Otherwise a warning would go on blaming a reader that has left. The purge is followed by its own scrub."""
+    bench.core.retain_above = LogIndex(0)
+    bench.driver.purge(LogIndex(1))
+    await settle_down()
+    assert bench.events == ["scrub", "scrub"]
+    bench.core.retain_above = LogIndex(1)
+    bench.hand_out(committed=[entry(1)])
+    await settle_down()
+    assert bench.events[-3:] == ["compact 1", "scrub", "scrub"]
+
+
 async def test_a_refused_snapshot_leaves_the_log_alone(bench: Bench) -> None:
     """Its file goes, and the replica asks for another."""
     bench.hand_out(snapshot_install=meta(13))

@@ -33,23 +33,23 @@ class Stores:
 async def test_a_blocked_store_does_not_delay_the_other() -> None:
     """Only the blocked store is tried again."""
     stores = Stores("log")
-    assert not await stores.scrubber.scrub_due()
+    assert not await stores.scrubber.run_pending()
     stores.blocked.clear()
-    assert await stores.scrubber.scrub_due()
-    assert await stores.scrubber.scrub_due()
+    assert await stores.scrubber.run_pending()
+    assert await stores.scrubber.run_pending()
     assert stores.attempts == ["log", "state", "log"]
 
 
 async def test_a_scrub_that_stays_blocked_causes_a_warning_until_it_succeeds() -> None:
     """The time counts from the first failure, even if more scrubs are scheduled."""
     stores = Stores("state")
-    await stores.scrubber.scrub_due()
+    await stores.scrubber.run_pending()
     stores.seconds = BLOCKED_MINUTES_MAX * 60
     stores.scrubber.schedule()
-    await stores.scrubber.scrub_due()
+    await stores.scrubber.run_pending()
     assert stores.scrubber.warning() is None
     stores.seconds += 1
     assert "erasing deleted data in /data/state" in stores.scrubber.warning()
     stores.blocked.clear()
-    await stores.scrubber.scrub_due()
+    await stores.scrubber.run_pending()
     assert stores.scrubber.warning() is None
