@@ -169,8 +169,8 @@ class RaftDriver:
         self._purge_upto = LogIndex(0)
 
     def purge(self, upto: LogIndex) -> None:
-        """Schedules erasure of the log up to `upto`, and of deleted state data, once no live member needs
-        the entries."""
+        """Schedules erasure of deleted state data now, and of the log up to `upto` once no live member, snapshot or
+        archive needs the entries."""
         self._purge_upto = max(upto, self._purge_upto)
         self.scrubber.schedule()
         self._applied_some.set()
