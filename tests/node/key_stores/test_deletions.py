@@ -14,13 +14,12 @@ from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node.key_stores import deletions
 from keycluster.node.key_stores.deletions import HsmDeletions
-from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.handlers.key_stores.stores import create_key_in_store
 from keycluster.node.system.environment import real_environment
 from tests.support.applying_context import NODE, ApplyingContext
-from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
+from tests.support.node.key_stores.tenant_region import TenantRegion, are_ready, tenant_region
 from tests.support.store_machine import StoreMachine
 
 
@@ -89,7 +88,7 @@ async def test_deletion_takes_effect_on_both_sides_of_a_partition(tmp_path: Path
         store = region.create_store()
         await region.connect(store)
         doomed = await create_key(region, sessions, store)
-        await region.cluster.until(lambda: all(hsm.state is LinkState.READY for hsm in sessions.statistics()))
+        await region.cluster.until(lambda: are_ready(sessions, 2))
         await region.cluster.cut(0, 1)
         complete_deletion(region, doomed)
         await HsmDeletions(node=NODE, consensus=region.consensus, sessions=sessions).look()

@@ -18,7 +18,7 @@ from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
 from tests.support.applying_context import NODE
 from tests.support.node.hsm.custody import rotate
-from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
+from tests.support.node.key_stores.tenant_region import TenantRegion, are_ready, tenant_region
 from tests.support.ports import free_address
 
 
@@ -43,6 +43,9 @@ class Monitored:
     async def until_members(self, *places: int) -> None:
         wanted = {(self.cluster.members[place].node, self.cluster.members[place].address) for place in places}
         await self.until(lambda: {(member.node, member.address) for member in self.record.members} == wanted)
+
+    async def until_ready(self, count: int) -> None:
+        await self.until(lambda: are_ready(self.sessions, count))
 
     async def until_state(self, *state: str | None) -> None:
         await self.until(lambda: self.region.describe(self.store) == state)
@@ -69,7 +72,7 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
             await cluster.add(az)
             await cluster.until_all_serve()
             await watched.until_members(*living)
-            await watched.until(lambda: all(hsm.state == "ready" for hsm in watched.sessions.statistics()))
+            await watched.until_ready(2)
         await cluster.stop(3)
         config, address, officer = cluster.configs[3], free_address(), cluster.officer
         link = dataclasses.replace(config.link, listen=address, advertised=address)
@@ -96,15 +99,17 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
 async def test_the_region_follows_rotations_without_reconnecting(tmp_path: Path) -> None:
     async with monitored(tmp_path) as watched:
         cluster, retired = watched.cluster, watched.cluster.tenant
-        await watched.until(lambda: all(hsm.state == "ready" for hsm in watched.sessions.statistics()))
-        sessions = [id(each) for node in cluster.running.values() for each in node.users.sessions()]
+        await watched.until_ready(2)
+        sessions = [each for node in cluster.running.values() for each in node.users.sessions()]
+        assert len(sessions) == 2
         await rotate(cluster)
         await rotate(cluster)
         await watched.until(lambda: watched.record.trust_anchor == cluster.tenant.ca)
-        assert sessions == [id(each) for node in cluster.running.values() for each in node.users.sessions()]
+        after = [each for node in cluster.running.values() for each in node.users.sessions()]
+        assert list(map(id, after)) == list(map(id, sessions))
         await cluster.add("c")
         await watched.until_members(0, 1, 2)
-        await watched.until(lambda: [hsm.state for hsm in watched.sessions.statistics()] == ["ready"] * 3)
+        await watched.until_ready(3)
         forged = retired.signer.say(FactKind.MEMBER, b"x", MemberFact("x", "127.0.0.1:1", b"key", "software"))
         assert member_changes(watched.record, [forged]) == ((), ())
 

@@ -26,6 +26,7 @@ from keycluster.node.hsm.tenant import certify
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.key_stores.access import open_access
 from keycluster.node.key_stores.connector import KeyStoreConnector
+from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.system.environment import real_environment
 from tests.support.applying_context import NODE, ApplyingContext
@@ -173,6 +174,11 @@ class TenantRegion(ApplyingContext):
 
     def disconnect(self, store_id: str) -> None:
         self.write("DisconnectCustomKeyStore", wire.DisconnectCustomKeyStoreRequest(custom_key_store_id=store_id))
+
+
+def are_ready(sessions: KeyStoreSessions, count: int) -> bool:
+    """Returns whether there are exactly `count` links, all ready. A store that has just been connected has none yet."""
+    return [hsm.state for hsm in sessions.statistics()] == [LinkState.READY] * count
 
 
 @asynccontextmanager
