@@ -55,7 +55,7 @@ from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, Stores
 TICK_S_MAX = 0.35  # Upper bound on the tick interval, in case the replica ever requests its next tick too late.
 TICK_S_MIN = 0.0005  # Keeps ticks from using up the CPU. A late tick affects latency but never safety.
 APPLY_ENTRIES_MAX = 256  # Per transaction. Bounds how long readers wait for new state.
-SCRUB_RETRY_S = 5.0  # Between retries of a blocked scrub. An idle region applies no entries that would trigger one.
+SCRUB_RETRY_S = 5.0  # Between retries of a blocked scrub. Without a leader, no applied entry would trigger one.
 
 # The Raft core bounds the bytes in these queues (raft/config.py), so a full queue is a bug.
 WRITES_WAITING_MAX = 100_000
@@ -170,7 +170,7 @@ class RaftDriver:
 
     def purge(self, upto: LogIndex) -> None:
         """Schedules erasure of deleted state data now, and of the log up to `upto` once no live member, snapshot or
-        archive needs the entries."""
+        archive needs the entries, or `retention` no longer keeps them."""
         self._purge_upto = max(upto, self._purge_upto)
         self.scrubber.schedule()
         self._applied_some.set()
