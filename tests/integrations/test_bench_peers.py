@@ -2,18 +2,38 @@
 
 import json
 import os
+import ssl
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from keycluster.cli.main import main
-from keycluster.simulations.benchmarks import emulators
+from keycluster.simulations.benchmarks import emulators, servers
+from keycluster.simulations.benchmarks.http_load import send_for
 from keycluster.simulations.benchmarks.peers import LOADS
 from keycluster.simulations.benchmarks.reconnection import RECONNECTIONS
 from tests.support.programs import program
 
 
-def test_every_load_runs_on_both_servers(monkeypatch, capsys) -> None:
+@pytest.fixture
+def rounds(monkeypatch) -> list[tuple[int, int]]:
+    """The numbers of TLS handshakes and of responses in each round of a rate's measurement, warm-ups included."""
+    counts = []
+    wrap_socket = ssl.SSLContext.wrap_socket
+
+    def counted(load, seconds):
+        with mock.patch.object(ssl.SSLContext, "wrap_socket", autospec=True, side_effect=wrap_socket) as handshakes:
+            responses = send_for(load, seconds)
+        if load.tls is not None:  # The command goes on to a comparison with emulators, without TLS.
+            counts.append((handshakes.call_count, responses))
+        return responses
+
+    monkeypatch.setattr(servers, "send_for", counted)
+    return counts
+
+
+def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
     monkeypatch.setenv("PATH", f"{Path(program('vault')).parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setattr(emulators, "EMULATORS", ())
     assert main(["bench", "--peers", "--seconds", "0.2", "--rounds", "1", "--json"]) == 0
@@ -25,6 +45,6 @@ def test_every_load_runs_on_both_servers(monkeypatch, capsys) -> None:
     assert [row["load"] for row in rows] == [load.name for load in LOADS]
     for row in rows:
         assert row["ratio"] == pytest.approx(row["keycluster"]["per_s"] / row["vault"]["per_s"])
-    kept, reconnecting = rows[0], rows[4]
-    for server in ("keycluster", "vault"):
-        assert reconnecting[server]["load_us"] > 2 * kept[server]["load_us"], "each request has a handshake"
+    loads = [load for load in LOADS for _ in range(4)]  # A warm-up and one round, on each of two servers.
+    for load, (handshakes, responses) in zip(loads, rounds, strict=True):
+        assert handshakes == (responses if "new TLS connection" in load.name else load.connections), load.name
