@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9", "0.3.0": "ee4b82c"}
+COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9", "0.3.0": "ee4b82c", "0.4.0": "7ef812f"}
 ROOT = Path(__file__).parents[2]
 
 
