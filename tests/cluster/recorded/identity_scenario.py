@@ -42,7 +42,13 @@ GITHUB: Final = "token.actions.githubusercontent.com"
 URL: Final = f"https://{GITHUB}"
 ASSUME: Final = ["sts:AssumeRole", "sts:AssumeRoleWithWebIdentity", "sts:TagSession"]
 NAMES: Final = ("ann", "bob", "cy")
-PREFIXES: Final = {"CreateUser": "AIDA", "CreateRole": "AROA", "CreateGroup": "AGPA", "CreatePolicy": "ANPA"}
+PREFIXES: Final = {
+    "CreateUser": "AIDA",
+    "CreateRole": "AROA",
+    "CreateGroup": "AGPA",
+    "CreatePolicy": "ANPA",
+    "CreateInstanceProfile": "AIPA",
+}
 KINDS: Final = [PutKeyPolicy, UpdateKeyDescription] + [
     kind
     for kind, declared in COMMANDS.items()
@@ -119,7 +125,7 @@ class IdentityStory(GrantMachine):
         managed = pick(ADMINISTRATOR, f"arn:aws:iam::{account}:policy/{other}")
         tags = pick((), ((pick("team", "site"), pick("red", "blue")),))
         is_trust, is_new = kind is UpdateAssumeRolePolicy, kind.__name__ in PREFIXES
-        values = dict.fromkeys(("user", "role", "group", "description"), name)
+        values = dict.fromkeys(("user", "role", "group", "profile", "description"), name)
         values |= dict.fromkeys(("policy_name", "new_user_name", "new_group_name", "session", "client_id"), other)
         values |= {
             "unique_id": self.unique_id(PREFIXES[kind.__name__]) if is_new else holder.unique_id if holder else "",
@@ -153,7 +159,7 @@ class IdentityStory(GrantMachine):
             "grant_id": pick(*self.grants[-4:]),
             "dry_run": False,
         }
-        return kind(**{field: values[field] for field in kind.__struct_fields__})
+        return kind(**{field: values[field] for field in kind.__struct_fields__ if field in values})
 
     def some_caller(self) -> commands.Caller:
         """Returns a user or a recent session, which may have been renamed or revoked since it was authenticated."""

@@ -1,6 +1,6 @@
 """Records a release's results for a log and for requests, so that later releases can be compared with it:
 
-    python -m tests.cluster.recorded.record 0.3.0
+    python -m tests.cluster.recorded.record 0.4.0
 
 Run it on a clean checkout of the release, and commit the new files. Existing recordings are never overwritten.
 """
@@ -14,6 +14,7 @@ import msgspec
 
 from tests.cluster.recorded.identity_scenario import write_identity_log
 from tests.cluster.recorded.recording import REQUEST_TYPES, Step, ask, replay
+from tests.cluster.recorded.region_scenario import write_region_log
 from tests.cluster.recorded.samples import SAMPLES
 from tests.cluster.recorded.scenario import write_log
 
@@ -48,5 +49,6 @@ if __name__ == "__main__":
     parser.add_argument("release", help="its version: 0.1.0")
     release = parser.parse_args().release
     record_log(FOLDER / f"log-identities-{release}.json.gz", write_identity_log())
+    record_log(FOLDER / f"log-region-{release}.json.gz", write_region_log())
     record_log(FOLDER / f"log-{release}.json.gz", write_log())
     record_requests(FOLDER / f"requests-{release}.json")

@@ -2,7 +2,7 @@
 
 A recorded log is one JSON document, compressed by gzip, with bytes in Base64 (`zcat FILE | jq` shows it):
 
-    {"steps": [{"entry": [term, index, kind, payload],    kind: 0 command, 1 membership, 2 leader
+    {"steps": [{"entry": [term, index, kind, payload],    0 command, 1 membership, 2 leader, 3 version, 4 decision
                 "planted": [[table, key, value], …],      rows written just before the entry, mostly none
                 "outcome": …,                             the encoded Outcome; null for a leader's entry
                 "digest": …,                              the state's keyed set hash after the entry
@@ -28,12 +28,14 @@ from typing import Any, Final
 import msgspec
 
 from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.raft.decisions import DecisionIndex
 from keycluster.cluster.raft.messages import Entry, Membership
 from keycluster.cluster.schema.commands import Outcome, encode_command, encode_outcome, hash_parameters
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.state_machine.voiding import apply_as_decided
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, LogIndex, NodeId
@@ -109,13 +111,15 @@ def replay(steps: Sequence[Step], folder: Path) -> RecordedLog:
     """Applies the entries to a new state store in `folder` and returns them with their current results."""
     planted = {step.entry.index: step.planted for step in steps}
     written: dict[LogIndex, dict[int, str]] = {}
+    decided = DecisionIndex(step.entry for step in steps).committed(steps[-1].entry.index)
+    decisions = dict.fromkeys(planted, False) | decided  # As in an archive, a command counts unless it is void.
 
     def apply_one(state: StateTx, entry: Entry) -> Outcome:
         for table, key, value in planted[entry.index]:
             state.put(table, key, value)
         noting = Noting(state)
         try:
-            outcome = apply_entry(noting, entry)
+            outcome = apply_as_decided(apply_entry, decisions, noting, entry)
         except Exception as error:
             error.add_note(f"This was raised for {entry}: it stops every node, where the entry once had an outcome.")
             raise

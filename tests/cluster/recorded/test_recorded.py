@@ -5,8 +5,8 @@ response is a format: error messages, the command class names in some of them, a
 fields. If these tests fail after code was moved or renamed, the code is wrong: a recording is never regenerated.
 
 `record.py` created the files in this directory, run at the release they are named after (`tests/support/released.py`).
-`scenario.py` and `identity_scenario.py` wrote the long logs, and `short_logs.py` collected the others from a release's
-tests. `samples.py` has the requests, and `recording.py` describes the formats. Each new release adds its own files.
+The modules `*scenario.py` wrote the long logs, and `short_logs.py` collected the others from a release's tests.
+`samples.py` has the requests, and `recording.py` describes the formats. Each new release adds its own files.
 """
 
 from pathlib import Path
