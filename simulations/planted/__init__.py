@@ -9,7 +9,7 @@ limit is reached. A seed counts only if it passes without the patch.
 - `seeds`: runs consecutive seeds within a copy.
 - `hunt`: searches for one bug and formats the result.
 
-    python -m keycluster.simulations.planted [--only NAME] [--seeds-max N] [--jobs N] [--json]
+    python -m keycluster.simulations.planted [--only NAME] [--shard 3/12] [--seeds-max N] [--jobs N] [--json]
 
 To add a bug, add a patch: the `git diff` of the change, under a header like the others.
 """

@@ -13,18 +13,20 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from keycluster.simulations.planted.bugs import PatchMalformed, PlantedBug, all_bugs
 from keycluster.simulations.planted.copies import PatchFails, package_copy
 from keycluster.simulations.planted.hunt import Controls, HuntFails, HuntResult, as_text, hunt
+from keycluster.simulations.shards import Shard
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="keycluster.simulations.planted", description=__doc__)
     parser.add_argument("--only", metavar="NAME", action="append", help="this bug; may be given more than once")
     parser.add_argument("--simulator", choices=("core", "region", "linked"), help="those of this one")
+    parser.add_argument("--shard", type=Shard.parse, default="1/1", metavar="3/12", help="only this share of the bugs")
     parser.add_argument("--seeds-max", type=int, metavar="N", help="instead of each bug's own bound")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="bugs looked for at the same time")
     parser.add_argument("--json", action="store_true", help="a line of JSON for each bug")
     chosen = parser.parse_args(arguments)
     try:
-        bugs = _choose(chosen.only, chosen.simulator)
+        bugs = chosen.shard.of(_choose(chosen.only, chosen.simulator))
     except PatchMalformed as error:
         print(error, file=sys.stderr)
         return 2
