@@ -8,44 +8,67 @@ INSTALLED := $(VENV)/.installed
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow test-all test-compiled test-integrations test-full wheels package sim lint api lock programs softhsm prometheus clean
+.PHONY: demo wheels package sim lint api lock programs clean
+.PHONY: test test-slow test-all test-compiled test-integrations test-nightly test-nightly-tier test-planted test-full
 
 demo: $(INSTALLED)
 	@$(BIN)/python -m keycluster.cli.demo
 
-# Two test files at a time, because half of the time is spent waiting for real processes. With more at a time these
-# processes would miss deadlines.
-PYTEST = $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+# "Tiers" in tests/README.md says which tests each target runs, and how long it may take. TEST_OPTIONS go to pytest.
+PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(TEST_OPTIONS)
+COMPILED_PYTEST = $(BIN)/python -m tests.compiled.run $(TEST_OPTIONS)
+PLANTED = $(BIN)/python -m keycluster.simulations.planted --jobs 2
 
-# Unit and property tests, and a few end-to-end tests. Must stay under four minutes on two cores.
+# Small tests with real processes wait for half of their time, so three files at a time keep two cores busy. Large ones
+# load the machine, and with more than two at a time their processes would miss deadlines.
+WORKERS ?= 3
+
 test: $(INSTALLED)
-	$(PYTEST) -m "not slow"
+	$(PYTEST) --numprocesses 2 --tier quick
 
-# The tests that `make test` leaves out.
 test-slow: $(INSTALLED)
-	$(PYTEST) -m slow
+	$(PYTEST) --numprocesses $(WORKERS) --tier slow
 
 test-all: $(INSTALLED)
-	$(PYTEST)
+	$(PYTEST) --numprocesses $(WORKERS) --tier quick --tier slow
 
 # Builds the compiled wheel, and runs with it the tests of the compiled modules and a few with real processes.
 COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client $(addprefix tests/node/,api operations system) \
 	$(patsubst %,tests/region/test_%.py,aws_tools current every_member fuzz request_servers)
 
 test-compiled: $(INSTALLED)
-	$(BIN)/python -m tests.compiled.run $(COMPILED_TESTS)
+	$(COMPILED_PYTEST) $(COMPILED_TESTS)
 
 # Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
 test-integrations: $(INSTALLED) programs
-	$(PYTEST) tests/integrations
+	$(PYTEST) --numprocesses 2 tests/integrations
 
-# Runs all tests with the numbers that the docs promise, some also compiled, and searches for every planted bug. Takes
-# over three hours on two slow cores.
-test-full: $(INSTALLED)
-	KEYCLUSTER_TESTS=full $(PYTEST)
-	$(BIN)/python -m tests.compiled.run
-	KEYCLUSTER_TESTS=full $(BIN)/python -m tests.compiled.run tests/compiled tests/cluster/wire tests/node/api
-	$(BIN)/python -m keycluster.simulations.planted --jobs 2
+# Runs all four parts even if one fails, so that one fault doesn't hide another until the next night.
+test-nightly:
+	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips --fresh-seeds $(TEST_OPTIONS)" \
+		test-nightly-tier test-compiled sim test-planted
+
+test-nightly-tier: test-programs iam-simulate
+	$(PYTEST) --numprocesses $(WORKERS) --tier nightly
+
+# Searches for today's share of the planted bugs. Any PLANTED_DAYS days in a row cover them all.
+PLANTED_DAYS := 14
+PLANTED_SHARD ?= $(shell echo $$(( $$(date +%s) / 86400 % $(PLANTED_DAYS) + 1 )))/$(PLANTED_DAYS)
+
+test-planted: $(INSTALLED)
+	$(PLANTED) --shard $(PLANTED_SHARD)
+
+# Runs all tests at the sizes that the docs promise, some also compiled, and searches for every planted bug.
+# SHARD=3/12 runs the third of twelve shares. A share that passes adds a line to test-full.log.
+SHARD ?= 1/1
+FULL_OPTIONS = --no-skips --shard $(SHARD)
+
+test-full: test-programs iam-simulate
+	KEYCLUSTER_TESTS=full $(PYTEST) --numprocesses 2 $(FULL_OPTIONS)
+	$(COMPILED_PYTEST) $(FULL_OPTIONS) --tier quick --tier slow tests/node tests/client tests/region
+	KEYCLUSTER_TESTS=full $(COMPILED_PYTEST) $(FULL_OPTIONS) tests/compiled tests/cluster/wire tests/node/api
+	$(PLANTED) --shard $(SHARD)
+	@echo "$(shell git describe --always --dirty) shard $(SHARD) passed $(TEST_OPTIONS)" | tee --append test-full.log
 
 # Collects in wheels/ all that an installation needs. Keycluster is there twice: compiled for this Python on this kind
 # of machine, and pure. pip takes the first where it fits.
@@ -201,30 +224,33 @@ custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
 	python3 -m venv .programs/mpl && .programs/mpl/bin/pip install --quiet 'aws-encryption-sdk[MPL]==4.0.7' six
 	@touch $@
 
-# Unpacks SoftHSM2, a PKCS #11 module, and pkcs11-tool from Debian's packages, where apt knows them. Needs no root.
-SOFTHSM := $(VENV)/softhsm
+# The programs that tests outside tests/integrations need. Each is unpacked from Debian's or Ubuntu's packages into its
+# own directory of the venv, which needs no root. SoftHSM2 is a PKCS #11 module, and OpenSC has pkcs11-tool.
+.PHONY: test-programs softhsm prometheus age iam-simulate
+test-programs: softhsm prometheus age
+softhsm prometheus age: %: $(VENV)/%/.unpacked
+
+PACKAGES_softhsm := libsofthsm2 opensc opensc-pkcs11 libeac3
+PACKAGES_prometheus := prometheus '?exact-name(promtool)' # Newer distributions package promtool separately.
+PACKAGES_age := age
 
 # With its own package lists, because a fresh machine has none.
 APT = apt-get -qq -o APT::Sandbox::User=$$(id -un) -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD/lists"
 
-softhsm: $(INSTALLED)
-	@rm -rf $(SOFTHSM) && mkdir -p $(SOFTHSM)/lists/partial
-	@cd $(SOFTHSM) && $(APT) update && $(APT) download libsofthsm2 opensc opensc-pkcs11 libeac3 && rm -r lists || { \
-		echo "apt has no such packages. Install SoftHSM2 with your system's own tools, or use the software token."; \
+$(VENV)/%/.unpacked: | $(INSTALLED)
+	@rm -rf $(@D) && mkdir -p $(@D)/lists/partial
+	@cd $(@D) && $(APT) update && $(APT) download $(PACKAGES_$*) && rm -r lists || { \
+		echo "apt couldn't download $*. Install it with your system's own tools, and then run: touch $@"; \
 		exit 1; }
-	@cd $(SOFTHSM) && for package in *.deb; do dpkg-deb -x "$$package" . && rm "$$package" || exit 1; done
-	@echo "SoftHSM2 is in $(SOFTHSM)"
+	@cd $(@D) && for package in *.deb; do dpkg-deb -x "$$package" . && rm "$$package" || exit 1; done
+	@touch $@ && echo "$* is in $(@D)"
 
-# The same for Prometheus and promtool.
-PROMETHEUS := $(VENV)/prometheus
+# A second IAM simulator. It is under the AGPL, so it stays outside the checkout. Needs npm.
+export IAM_SIMULATE ?= $(HOME)/.cache/keycluster/iam-simulate
 
-prometheus: $(INSTALLED)
-	@rm -rf $(PROMETHEUS) && mkdir -p $(PROMETHEUS)
-	@cd $(PROMETHEUS) && apt-get download -qq -o APT::Sandbox::User=$$(id -un) prometheus || { \
-		echo "apt has no such package. Install Prometheus with your system's own tools."; \
-		exit 1; }
-	@cd $(PROMETHEUS) && for package in *.deb; do dpkg-deb -x "$$package" . && rm "$$package" || exit 1; done
-	@echo "Prometheus is in $(PROMETHEUS)"
+iam-simulate:
+	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix "$(IAM_SIMULATE)" \
+		@cloud-copilot/iam-simulate@0.1.173
 
 clean:
 	rm -rf $(VENV) .programs build dist wheels *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache

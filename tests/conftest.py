@@ -1,4 +1,4 @@
-"""Settings for all tests: Hypothesis's profile, the order of files, and the tests that count as slow."""
+"""Settings for all tests: their tiers, their seeds and the order of files."""
 
 import gc
 import os
@@ -6,32 +6,33 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 
 pytest.register_assert_rewrite("tests.support")
+pytest_plugins = ["tests.support.seeding", "tests.support.tiers"]
 
-# By default Hypothesis fails an example that takes 200 ms, as on a busy machine. pytest's timeout catches hangs.
-settings.register_profile("keycluster", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("keycluster")
-
-ROOT = Path(__file__).parent
-LONG = ("region", "stored", "simulations", "examples", "cli", "node")
+LONG = [
+    Path(__file__).with_name(name) for name in ("runbook", "region", "stored", "simulations", "examples", "cli", "node")
+]
 """The directories with the longest files. They start first, because a long file that started last would run alone."""
-END_TO_END = ("region", "stored", "examples", "runbook")
-"""Tests in these directories are slow unless they are marked `smoke`."""
 
 
-@pytest.hookimpl(tryfirst=True)  # Before `-m` selects tests.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Pauses the garbage collector while the test files are imported, since nearly all new objects stay."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The tests of a file stay together and in their order."""
-
-    def directory(item: pytest.Item) -> str:
-        return item.path.relative_to(ROOT).parts[0] if item.path.is_relative_to(ROOT) else ""
-
-    for item in items:
-        if directory(item) in END_TO_END and item.get_closest_marker("smoke") is None:
-            item.add_marker("slow")
-    items.sort(key=lambda item: LONG.index(directory(item)) if directory(item) in LONG else len(LONG))
+    ranks = {
+        file: next((rank for rank, directory in enumerate(LONG) if file.is_relative_to(directory)), len(LONG))
+        for file in {item.path for item in items}
+    }
+    items.sort(key=lambda item: ranks[item.path])
 
 
 @pytest.fixture(autouse=True, scope="module")

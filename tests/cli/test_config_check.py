@@ -230,6 +230,7 @@ def test_a_new_seal_is_used_and_nothing_is_created(file: Path, script: str, erro
     assert list(file.parent.iterdir()) == [file]
 
 
+@pytest.mark.needs_host
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_root_runs_no_program_from_a_file_that_another_user_can_edit(file: Path) -> None:
     change(file, 'kind = "key-file"\npath = "seal.key"', 'kind = "command"\ncommand = ["touch", "ran"]')

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from argparse import Namespace
 from pathlib import Path
@@ -13,9 +14,8 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand_out, new_recovery_key
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.node.system.environment import RealEntropy
-from tests.support.full import FULL
 
-PROGRAMS = Path(__file__).parents[2] / ".programs" / "bin"
+PROGRAMS = Path(sys.prefix, "age/usr/bin")
 
 
 def run(*words):
@@ -27,7 +27,7 @@ def custodians(request, tmp_path, monkeypatch):
     """Three public key files, each with the command that decrypts for its owner."""
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{PROGRAMS}")
     if shutil.which(request.param) is None:
-        (pytest.fail if FULL else pytest.skip)(f"no {request.param}: run `make programs`")
+        pytest.skip(f"no {request.param}: run `make age`, and install GnuPG")
     made = {}
     with tempfile.TemporaryDirectory() as homes:  # Short, because GnuPG's sockets are in it.
         for name in "abc":

@@ -17,7 +17,6 @@ from packaging.specifiers import SpecifierSet
 
 from keycluster.cli.common.installation import TEMPLATES
 from tests.support.cli.packaging import ROOT, copy_sources
-from tests.support.full import FULL
 from tests.support.region.dev_region import dev_region
 
 LAYERS = {"cli", "client", "cluster", "console", "health", "kubernetes", "node", "review", "simulations"}
@@ -112,7 +111,7 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*.whl"))
 
 
-@pytest.mark.skipif(not FULL, reason="collects all packages: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(1_200)
 def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
     """Follows operate/install.md: `make wheels` runs with internet access, and installing needs only its directory. pip

@@ -15,7 +15,7 @@ from tests.compiled.run import INTERPRETED, ROOT
 from tests.support.compiled.modules import MODULES
 from tests.support.full import FULL
 
-compiled_only = pytest.mark.skipif(INTERPRETED not in os.environ, reason="make test-compiled")
+compiled_only = pytest.mark.inapplicable_if(INTERPRETED not in os.environ, reason="make test-compiled")
 
 TRACE = """
 import json, sys
@@ -49,7 +49,7 @@ def test_a_node_needs_nothing_of_the_compiler() -> None:
 
 @compiled_only
 @pytest.mark.timeout(600)  # Two runs, which take up to 30 s each on a slow core of their own.
-@pytest.mark.parametrize("seed", range(1, 31 if FULL else 6))
+@pytest.mark.parametrize("seed", range(1, 31 if FULL else 4))
 def test_a_simulated_region_has_the_interpreters_trace(seed: int) -> None:
     """The run has crashes, pauses and broken connections, so requests are cancelled at many points."""
     compiled, interpreted = (

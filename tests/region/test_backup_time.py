@@ -13,7 +13,7 @@ from keycluster import KeyClient
 from tests.support.full import FULL
 from tests.support.region.machines import Machines
 
-KEYS = int(os.environ.get("KEYCLUSTER_BACKUP_KEYS", "100000"))
+KEYS = int(os.environ.get("KEYCLUSTER_BACKUP_KEYS", "100000" if FULL else "2000"))
 WRITERS = 64
 SAMPLE_EVERY = 100
 STEP_S_MAX = 600
@@ -52,7 +52,7 @@ async def listed(client: KeyClient) -> set[str]:
             return keys
 
 
-@pytest.mark.skipif(not FULL, reason="some minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(1800)
 async def test_many_keys_are_backed_up_and_restored(tmp_path: Path) -> None:
     """Every key is there afterwards. The region has one node, because that fills fastest."""

@@ -16,12 +16,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.policy_region import allow
 from tests.support.region.callers import ACCOUNT, Callers, Credentials, surroundings
 from tests.support.region.dev_region import DevRegion, dev_region
 
-pytestmark = pytest.mark.skipif(not FULL, reason="installs and runs other people's programs: KEYCLUSTER_TESTS=full")
+pytestmark = pytest.mark.nightly
 
 SOURCES = Path(__file__).parent / "sdks"
 INSTALLED = Path(__file__).parents[2] / ".sdks"

@@ -12,7 +12,6 @@ from keycluster import DataKeyCacheLimits, KeyClient, errors
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.types import AccountId
-from tests.support.full import FULL
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
 from tests.support.region.team import ENCRYPTS, POLICY, ROLE, SERVICE, USER, Change, Team, allowing, policy, try_encrypt
 
@@ -52,7 +51,7 @@ async def test_a_disabled_key_works_nowhere(region: DevRegion) -> None:
     assert enabled == {"success": 3 * count}
 
 
-@pytest.mark.skipif(not FULL, reason="the same with five nodes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 async def test_a_disabled_key_works_nowhere_with_learners(tmp_path: Path) -> None:
     """Learners serve under the same leases as voters."""

@@ -124,7 +124,7 @@ def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
     assert "has exited" not in region.says()
 
 
-@pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_a_lost_node_is_no_new_region(tmp_path: Path) -> None:
     """If the first node's directory is lost, the others continue without it, and no second region is founded."""
     with dev_region(tmp_path / "region") as region:
@@ -282,7 +282,7 @@ def test_a_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -
         region.stop()
 
 
-@pytest.mark.skipif(not FULL, reason="two regions: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_a_removed_node_stays_away(tmp_path: Path) -> None:
     """After a node is removed, the region restarts from its directory without that node."""
     with dev_region(tmp_path / "region", "--nodes", "2") as region:

@@ -135,6 +135,7 @@ with subprocess.Popen([sys.executable, "-m", "keycluster", "dev", "--nodes=2", "
 """
 
 
+@pytest.mark.needs_host
 def test_all_nodes_serve_plain_http_beyond_loopback_with_a_warning_and_leave_no_directory(tmp_path):
     namespace = ["unshare", "--map-root-user", "--net", "sh", "-c"]
     set_up = "ip link set lo up && ip address add 10.0.0.1/32 dev lo"

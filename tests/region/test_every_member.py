@@ -17,7 +17,6 @@ from botocore import UNSIGNED, xform_name
 
 from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
-from tests.support.full import FULL
 from tests.support.identity_machine import trust_policy
 from tests.support.node.api.query_values import VALUES
 from tests.support.policy_region import allow
@@ -46,7 +45,6 @@ MALFORMED = {
 }
 VALID_IN_FORMS = (("boolean", "perhaps"), ("string", 7))
 """Values of the wrong type that botocore converts to valid ones when it writes a form."""
-pytestmark = pytest.mark.skipif(not FULL, reason="a region with HSMs, for a minute: KEYCLUSTER_TESTS=full")
 
 CALLS = {**KMS, **KINDS, **IDENTITIES}
 

@@ -16,7 +16,6 @@ from keycluster.cli.common.exit_status import BUG
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.wire.errors import KMSInternalException
-from tests.support.full import FULL
 from tests.support.ports import free_address
 from tests.support.region import buggy_handler
 from tests.support.region.machines import WAIT_S_MAX, Machines
@@ -28,7 +27,7 @@ BUGGY = (sys.executable, buggy_handler.__file__, "CreateGroup")
 TRIGGERS = 100
 DECRYPTS = re.compile(r'keycluster_requests_total.*operation="Decrypt"')
 
-pytestmark = pytest.mark.skipif(not FULL, reason="a minute a test: KEYCLUSTER_TESTS=full")
+pytestmark = pytest.mark.nightly
 
 
 @pytest.fixture

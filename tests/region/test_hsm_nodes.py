@@ -123,7 +123,7 @@ def test_aws_cli_takes_a_store_through_its_life(region: DevRegion, aws: Aws) -> 
 
 
 def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion, tmp_path: Path) -> None:
-    """Everything restarts, then one HSM dies, then the other. In a full run both are lost permanently."""
+    """Everything restarts, then one HSM dies, then the other. Then both are lost permanently."""
     kms = region.boto3(region.node("n1"))
     [store] = kms.describe_custom_key_stores()["CustomKeyStores"]
     in_store = {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": store["CustomKeyStoreId"]}
@@ -141,11 +141,11 @@ def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion, tmp
         os.kill(pid, signal.SIGKILL)
     assert refused(kms.decrypt, CiphertextBlob=blob) == "KMSInvalidStateException"
     assert kms.describe_key(KeyId=key)["KeyMetadata"]["KeyState"] == "Enabled"  # This matches AWS.
-    if FULL:
-        nothing_brings_it_back(region, kms, key, blob, tmp_path)
+    nothing_brings_it_back(region, kms, key, blob, tmp_path)
 
 
-@pytest.mark.parametrize("after_s", [1.5, 3.0, 4.5, 6.0, 7.5, 9.0] if FULL else [])
+@pytest.mark.nightly
+@pytest.mark.parametrize("after_s", [1.5, 3.0, 4.5, 6.0, 7.5, 9.0] if FULL else [3.0, 7.5])
 def test_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -> None:
     """Sends SIGKILL at some point during the creation of the cluster, its members and the store."""
     region = DevRegion(tmp_path / "region", "--nodes", "1", "--hsm", "2")

@@ -14,7 +14,6 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.support.full import FULL
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.ports import free_address
@@ -22,7 +21,7 @@ from tests.support.processes import ServerProcess, start_node
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.skipif(not FULL, reason="forty processes for each kind of token: KEYCLUSTER_TESTS=full")
+pytestmark = pytest.mark.nightly
 
 TENANT = "--tenant tenant --passphrase-file passphrase"
 USER = "--credentials ca.toml --password-file password"

@@ -13,7 +13,6 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from tests.support.full import FULL
 from tests.support.region.machines import WAIT_S_MAX, Machines
 
 UNIT = Path(__file__).parents[2] / "deploy" / "keycluster.service"
@@ -79,6 +78,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
     assert machines.run("key", "describe", key)
 
 
+@pytest.mark.needs_host
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
 def test_node_runs_as_the_systemd_unit_says(
     machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -103,7 +103,7 @@ def test_node_runs_as_the_systemd_unit_says(
         assert manager.recv(200) == b"STOPPING=1\nSTATUS=stops"
 
 
-@pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_init_loses_no_access_key(machines: Machines) -> None:
     """`init` resumes if interrupted before the region is founded or the CA is written, and otherwise refuses."""
     machines.configure("a1", az="room-a")

@@ -7,7 +7,6 @@ import subprocess
 import pytest
 
 from keycluster import SyncKeyClient, errors
-from tests.support.full import FULL
 from tests.support.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.support.region.delivered_events import delivered
@@ -15,7 +14,7 @@ from tests.support.region.dev_region import dev_region
 from tests.support.region.machines import Machines
 from tests.support.waiting import SECONDS_MAX, wait_for
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.skipif(not FULL, reason="starts regions: KEYCLUSTER_TESTS=full")]
+pytestmark = [pytest.mark.timeout(400), pytest.mark.nightly]
 
 
 def test_the_aws_cli_searches_a_bucket_through_several_request_servers(tmp_path, monkeypatch):

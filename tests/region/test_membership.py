@@ -8,7 +8,6 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
-from tests.support.full import FULL
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
 from tests.support.region.steady_load import PLAINTEXT, SteadyLoad, steady_load, until_serves, write_many
 
@@ -50,7 +49,7 @@ async def kill_while_it_starts(region: DevRegion, name: str, times: int) -> None
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.skipif(not FULL, reason="a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None:
     """It catches up by snapshot under writes, despite being killed. Then the region commits with its vote."""
     with dev_region(tmp_path / "region") as region:
@@ -82,7 +81,7 @@ async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 async def test_a_removed_voter_cannot_come_back(tmp_path: Path) -> None:
     """Removes a follower, then the leader. Each exits with one clear line, also when restarted, and no call fails."""
     with dev_region(tmp_path / "region", "--nodes", "4") as region:
@@ -116,7 +115,7 @@ async def test_a_learner_joins_serves_and_leaves(tmp_path: Path) -> None:
     load.assert_unharmed()
 
 
-@pytest.mark.skipif(not FULL, reason="seven nodes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(180)
 async def test_a_voter_that_would_give_one_az_a_majority_is_not_promoted(tmp_path: Path) -> None:
     """Admission checks the intended voters. Promotion checks the current ones, so it stays a learner until safe."""

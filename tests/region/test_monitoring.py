@@ -7,6 +7,7 @@ import urllib.request
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from keycluster import KeyClient
@@ -84,6 +85,7 @@ def test_prometheus_takes_the_rules() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.nightly
 def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, tmp_path: Path) -> None:
     """It scrapes all nodes, and every query returns a result of the right form."""
     targets = [node.metrics.removeprefix("http://").removesuffix("/metrics") for node in region.nodes()]
@@ -100,6 +102,7 @@ def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, t
         assert {rule["health"] for rule in rules} <= {"ok", "unknown"}
 
 
+@pytest.mark.nightly
 def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:
     """Pending alerts count too. Alerts that depend on the test's machine are ignored."""
     of_machine = "Keycluster(DiskFull|Elections|LeasesLapse|Slow|CallsFail|KeyFileOnDataDisk|AuditOnMachine)"

@@ -28,7 +28,6 @@ from keycluster.node.membership.join_token import format_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.recovery import look_at_survivor
 from keycluster.node.system.environment import real_environment
-from tests.support.full import FULL
 from tests.support.node.region_on_disk import ACCOUNT, RegionOnDisk
 from tests.support.ports import free_port
 from tests.support.region.dev_region import rounds
@@ -120,7 +119,7 @@ async def test_founding_a_region_survives_power_cuts(memory: Path, tmp_path: Pat
     await survive(recording, partial(check_founded, machine), cuts=rounds(300, 40), evidence=tmp_path / "left")
 
 
-@pytest.mark.skipif(not FULL, reason="two minutes of `init`: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 async def test_founding_a_region_at_the_second_try_survives_a_power_cut(memory: Path, tmp_path: Path) -> None:
     """If `init` is killed between a write and its sync, the next `init` doesn't rely on the unsynced data."""

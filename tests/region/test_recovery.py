@@ -16,8 +16,7 @@ from keycluster.node.membership.forgotten import CALL_EVERY_S
 from tests.support.full import FULL
 from tests.support.region.machines import WAIT_S_MAX, Machines
 
-pytestmark = pytest.mark.skipif(not FULL, reason="half a minute a test: KEYCLUSTER_TESTS=full")
-KEYS = 1_000
+KEYS = 1_000 if FULL else 100
 WRITERS = 20
 
 
@@ -104,6 +103,7 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.nightly
 async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) -> None:
     """`status` and both logs report the split, and neither node accepts anything from the other."""
     lose(machines, "c1")
@@ -124,6 +124,7 @@ async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) 
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.nightly
 def test_the_operator_is_asked_on_a_terminal(machines: Machines) -> None:
     """Any reply but `yes` changes nothing. Scripts get the same information as JSON."""
     for name in ("b1", "c1"):

@@ -6,7 +6,6 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.region.dev_region import REGION_PORTS, STOP_S_MAX, dev_region
 from tests.support.released import released_python
@@ -50,7 +49,7 @@ def test_operators_replace_a_link_and_dev_links_a_third_region(tmp_path):
         assert fingerprints[WEST] in link(dev, EAST, "list").stdout
 
 
-@pytest.mark.skipif(not FULL, reason="runs release 0.2.0: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_peer_of_release_0_2_0_gets_one_clear_line(tmp_path):
     old = tmp_path / "old"
     command = [released_python("0.2.0"), "-m", "keycluster", "dev", "--dir", old, "--nodes", "1", "--regions", WEST]

@@ -14,7 +14,6 @@ from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.node.api.aws import request_id_of
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.plan import Status, Task
-from tests.support.full import FULL
 from tests.support.node.audit_tools.checking.small_trail import records_in
 from tests.support.ports import free_port
 from tests.support.processes import ServerProcess
@@ -83,7 +82,7 @@ def pair(request, tmp_path, capfd, monkeypatch):
         yield Pair(dev, other, CommandLine(dev, tmp_path, capfd, monkeypatch), stack)
 
 
-RELEASED = pytest.param("0.3.0", marks=pytest.mark.skipif(not FULL, reason="runs a release: KEYCLUSTER_TESTS=full"))
+RELEASED = pytest.param("0.3.0", marks=pytest.mark.nightly)
 
 
 @pytest.mark.timeout(400)  # The release may have to be installed.
@@ -166,7 +165,7 @@ def replayed_home(pair, tmp_path, request):
     return SyncKeyClient(read_endpoints(machines.endpoints))
 
 
-@pytest.mark.skipif(not FULL, reason="a linked region's write is recorded after 30 s: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(400)
 def test_a_replay_repeats_a_drop_that_the_region_learnt_from_the_primary(tmp_path, capfd, monkeypatch, request):
     with ExitStack() as stack:
@@ -220,7 +219,7 @@ def test_the_aws_api_returns_the_request_id_that_is_sent_to_the_other_region(pai
         wait_for(lambda: pair.home.list_region_links().links[0].lag_seconds == 0)
 
 
-@pytest.mark.skipif(not FULL, reason="the other region records a call after 30 s: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_both_regions_record_a_call_under_its_request_id(pair):
     recorded = pair.recorded
     kms, key = pair.dev.boto3(pair.dev.node("n1", HOME), region_name=HOME), pair.create_key()

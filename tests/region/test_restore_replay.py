@@ -16,7 +16,6 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.iam import Tag
 from keycluster.node.audit_tools.reading.catalogue import WRITES
 from keycluster.node.audit_tools.replay.plan import MARGIN
-from tests.support.full import FULL
 from tests.support.policy_region import allow, policy
 from tests.support.region import every_iam_write
 from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
@@ -260,7 +259,7 @@ def test_one_replay_follows_any_history_of_names_and_reports_an_orphaned_key(mac
         client.put_key_policy(key_id=orphan, policy=histories[0].allowing())
 
 
-@pytest.mark.skipif(not FULL, reason="idles for over two minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_the_trail_of_an_idle_region_confirms_its_archive(machines: Machines) -> None:
     configure(machines, "a")

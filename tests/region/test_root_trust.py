@@ -147,6 +147,7 @@ sys.exit(main(sys.argv[1:]))
     return subprocess.run(words, env=machine.variables, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.needs_host
 @needs_root
 def test_setup_reads_the_operators_files_as_root_unless_the_node_can_replace_them(machine: SetupMachine) -> None:
     machine.config.parent.mkdir()
@@ -166,6 +167,7 @@ def test_setup_reads_the_operators_files_as_root_unless_the_node_can_replace_the
     assert not machine.config.with_name("environment").exists()
 
 
+@pytest.mark.needs_host
 @needs_root
 @pytest.mark.parametrize("owner", [0, OTHER])
 def test_root_runs_seals_only_as_the_user_who_can_edit_them(machine: SetupMachine, owner: int) -> None:
@@ -185,6 +187,7 @@ def test_root_runs_seals_only_as_the_user_who_can_edit_them(machine: SetupMachin
     assert {path.name for path in trace.iterdir()} <= {str(NODE)}
 
 
+@pytest.mark.needs_host
 @needs_root
 @pytest.mark.parametrize(
     "words",
@@ -208,6 +211,7 @@ def test_root_reads_a_service_users_configuration_as_that_user(machine: SetupMac
     assert ("hidden" in errors) == (owner == OTHER)
 
 
+@pytest.mark.needs_host
 @needs_root
 def test_config_check_warns_of_a_drop_in_that_systemd_would_follow_as_root(
     machine: SetupMachine, monkeypatch: pytest.MonkeyPatch
@@ -234,6 +238,7 @@ def test_config_check_warns_of_a_drop_in_that_systemd_would_follow_as_root(
     assert "unreadable.conf names: Is a directory" in unreadable
 
 
+@pytest.mark.needs_host
 @needs_root
 def test_root_is_told_that_it_has_become_the_nodes_user(machine: SetupMachine) -> None:
     machine.run(*machine.create)
@@ -243,6 +248,7 @@ def test_root_is_told_that_it_has_become_the_nodes_user(machine: SetupMachine) -
     assert f"the command runs as user {NODE}" in errors, errors
 
 
+@pytest.mark.needs_host
 @needs_root
 def test_config_check_follows_no_link_of_the_nodes_user_as_root(machine: SetupMachine) -> None:
     machine.config.parent.mkdir()

@@ -16,10 +16,10 @@ from tests.support.region.dev_region import dev_region
 from tests.support.region.node_disk import NodeDisk
 from tests.support.region.steady_load import steady_load
 
-KEYS = int(os.environ.get("ROTATION_KEYS", "5000"))
+KEYS = int(os.environ.get("ROTATION_KEYS", "5000" if FULL else "500"))
 WRITERS = 20
 
-pytestmark = pytest.mark.skipif(not FULL, reason="a minute: KEYCLUSTER_TESTS=full")
+pytestmark = pytest.mark.nightly
 
 
 def tokens_on(disk: NodeDisk):

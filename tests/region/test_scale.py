@@ -8,7 +8,6 @@ import trio
 from keycluster import KeyClient
 from keycluster.cluster.store.database import CACHE_KIB
 from keycluster.cluster.store.log import TAIL_BYTES_MAX
-from tests.support.full import FULL
 from tests.support.region.dev_region import dev_region
 from tests.support.region.steady_load import until_serves
 
@@ -56,7 +55,7 @@ async def memory_with(count: int, directory: Path) -> tuple[int, int]:
     return fresh, used
 
 
-@pytest.mark.skipif(not FULL, reason="two regions for some minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 async def test_only_keys_in_use_cost_memory(tmp_path: Path) -> None:
     few_fresh, few_used = await memory_with(FEW_KEYS, tmp_path / "few")

@@ -14,10 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.region.dev_region import DevRegion, dev_region
 
-pytestmark = pytest.mark.skipif(not FULL, reason="installs SDKs of other languages: KEYCLUSTER_TESTS=full")
+pytestmark = pytest.mark.nightly
 
 SOURCES = Path(__file__).parent / "sdks"
 INSTALLED = Path(__file__).parents[2] / ".sdks"

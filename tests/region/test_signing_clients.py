@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.policy_region import allow
 from tests.support.region.callers import Callers, Credentials
 from tests.support.region.dev_region import dev_region
@@ -22,7 +21,7 @@ RELEASE = b"release 1.0\n"
 OPENSSL_VERIFIES = "openssl pkeyutl -verify -pubin -inkey public.pem -rawin -in release -sigfile signature"
 
 pytestmark = [
-    pytest.mark.skipif(not FULL, reason="installs and runs other people's programs: KEYCLUSTER_TESTS=full"),
+    pytest.mark.nightly,
     pytest.mark.timeout(INSTALL_S_MAX + 4 * RUN_S_MAX),
 ]
 

@@ -104,11 +104,11 @@ class Victim:
         return "\n".join(f"    {count:4} x {what}" for what, count in self.said.most_common())
 
 
-@pytest.mark.skipif(not FULL, reason="minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(2400)
 async def test_one_byte_flipped_anywhere_on_the_disk(tmp_path: Path) -> None:
     """Either the node exits with one line, or the byte was insignificant and all responses are correct."""
-    samples, choice = 15, random.Random(4)
+    samples, choice = 15 if FULL else 2, random.Random(4)
     with dev_region(tmp_path / "region") as region:
         async with KeyClient.from_endpoints(region.endpoints_file) as client, steady_load(region) as load:
             victim = await Victim(region, client, tmp_path / "image").fill()
@@ -123,7 +123,7 @@ async def test_one_byte_flipped_anywhere_on_the_disk(tmp_path: Path) -> None:
                     await victim.start()
             # While a WAL has newer pages, the database file's pages are not read.
             for database in ("log/log.db", "state/state.db"):
-                for _ in range(30):
+                for _ in range(2 * samples):
                     disk = victim.restore()
                     settle(disk)
                     flip_byte(disk.data / database, choice.randrange((disk.data / database).stat().st_size))
@@ -144,7 +144,7 @@ async def until_newest_version(client: KeyClient) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(not FULL, reason="a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 async def test_rows_changed_swapped_or_put_back(tmp_path: Path) -> None:
     """Rows altered by someone who knows the schema are never served. The node exits with one line and is replaced."""
     with dev_region(tmp_path / "region") as region:
@@ -248,7 +248,7 @@ def delete_last_entries(disk: NodeDisk) -> None:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.skipif(not FULL, reason="many starts of a node: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 async def test_one_byte_flipped_in_every_row(tmp_path: Path) -> None:
     """Opening the stores detects a flip in any row of the log or the state. Without its seal a disk is unreadable."""
     choice = random.Random(5)

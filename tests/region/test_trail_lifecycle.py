@@ -12,14 +12,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE, assert_valid, serving
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.support.region.machines import WAIT_S_MAX, Machines
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(400)
-only_full = pytest.mark.skipif(not FULL, reason="takes a minute; tests/node/audit/ has the same without processes")
 OFTEN = "deliver_seconds = 1\ndigest_seconds = 1"
 
 
@@ -98,7 +96,7 @@ def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
     assert verified(machines, "a1")["verdict"] == "incomplete"
 
 
-@only_full
+@pytest.mark.nightly
 def test_node_with_two_processes_is_removed_without_loss(machines: Machines) -> None:
     found(machines, f'objects = "../trail"\n{OFTEN}')
     join(machines, "b1", 'objects = "../trail"', processes=2)
@@ -112,7 +110,7 @@ def test_node_with_two_processes_is_removed_without_loss(machines: Machines) -> 
     assert verified(machines, "trail")["verdict"] == "sound"
 
 
-@only_full
+@pytest.mark.nightly
 def test_trail_verifies_after_a_confirmed_restore(machines: Machines) -> None:
     """The backup is older than the first digest, and still has its key."""
     audit = f'objects = "../trail"\n{OFTEN}'
@@ -136,7 +134,7 @@ def test_trail_verifies_after_a_confirmed_restore(machines: Machines) -> None:
     assert verified(machines, "trail")["restores"][0]["forks"]
 
 
-@only_full
+@pytest.mark.nightly
 def test_copy_by_aws_s3_sync_verifies(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy also passes `aws cloudtrail validate-logs`."""
     without_proxies(monkeypatch)

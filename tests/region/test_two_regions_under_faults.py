@@ -23,7 +23,8 @@ from tests.support.full import FULL
 from tests.support.region.dev_region import HOST, DevRegion, dev_region
 
 REGIONS = ("us-east-1", "eu-west-1")
-FAULTS_S = 600
+FAULTS_MINUTES = 10 if FULL else 2
+FAULTS_S = 60 * FAULTS_MINUTES
 CONVERGE_S_MAX = 180
 REPORTED_S_MAX = 120
 CUT_S = (0.5, 15)
@@ -91,7 +92,7 @@ class Faults:
         return True
 
 
-@pytest.mark.skipif(not FULL, reason="ten minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(FAULTS_S + CONVERGE_S_MAX + 300)
 async def test_every_ciphertext_decrypts_in_both_regions(tmp_path: Path) -> None:
     """Keys rotate and change their primary meanwhile. The simulator's workload checks every response."""
@@ -126,6 +127,6 @@ async def test_every_ciphertext_decrypts_in_both_regions(tmp_path: Path) -> None
     calls = history.counts()
     print(f"\n{decrypted:,} ciphertexts of {len(work.keys)} keys decrypt in both regions\n{faults.counts}\n{calls}")
     assert not findings, findings[:10]
-    assert decrypted == len(work.ciphertexts) > 1_000
-    assert min(calls["RotateKeyOnDemand ok"], calls["UpdatePrimaryRegion ok"]) >= 20
+    assert decrypted == len(work.ciphertexts) > 100 * FAULTS_MINUTES
+    assert min(calls["RotateKeyOnDemand ok"], calls["UpdatePrimaryRegion ok"]) >= 2 * FAULTS_MINUTES
     assert len(faults.counts) == 4  # Both kinds of cut, and kills in both regions.

@@ -30,6 +30,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     made.end()
 
 
+@pytest.mark.needs_host
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     units = [tmp_path / unit.name for unit in DEPLOY.glob("keycluster*")]

@@ -9,15 +9,15 @@ import pytest
 import trio
 
 from keycluster.cluster.versions import FIXES, KNOWN
-from tests.support.full import FULL
 from tests.support.node.identity.seals import key_file_seal
 from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
-pytestmark = pytest.mark.skipif(not FULL, reason="minutes of real processes of two releases: KEYCLUSTER_TESTS=full")
-
 NODES = ("a1", "b1", "c1")
-VERSIONS = {Release.FIRST: 1, Release.SECOND: 2, Release.THIRD: 3}
+VERSIONS = {Release.FIRST: 1, Release.SECOND: 2, Release.THIRD: 3, Release.FOURTH: 4}
 """The newest region version that each release knows."""
+LAST_RELEASE = max(VERSIONS, key=VERSIONS.get)
+OF_OLDER_VERSIONS = [release for release, version in VERSIONS.items() if version < KNOWN.newest]
+"""The releases from which an upgrade raises the region version."""
 INSTALLED_S_MAX = 600  # Whichever test comes first installs the released version.
 
 
@@ -48,8 +48,30 @@ async def let_others_join_and_leave(region: UpgradeRegion, released: Release) ->
         region.remove(name, release)
 
 
+@pytest.mark.timeout(INSTALLED_S_MAX + 300)
+async def test_rolling_upgrade_from_the_last_release(region: UpgradeRegion) -> None:
+    """Each release follows a leader of the other, and the upgraded nodes decrypt what the release encrypted."""
+    await region.found(LAST_RELEASE, *NODES)
+    async with region.client() as client:
+        key = (await client.create_key()).key_metadata.key_id
+        ciphertext = (await client.encrypt(key_id=key, plaintext=b"before the upgrade")).ciphertext_blob
+    async with loaded(region, LAST_RELEASE) as loads:
+        for upgraded, leader in (("c1", "a1"), ("b1", "c1"), ("a1", "b1")):
+            await region.upgrade(upgraded)
+            await region.lead(leader)
+            for load in loads:
+                await load.until_next_story()
+        await region.until_status("a1", lambda status: status.version == KNOWN.newest)
+    await region.assert_equal_states()
+    async with region.client() as client:
+        for name in NODES:
+            assert (await client.at(name).decrypt(ciphertext_blob=ciphertext)).plaintext == b"before the upgrade"
+    region.stop(*NODES)
+
+
 @pytest.mark.parametrize("released", VERSIONS)
 @pytest.mark.timeout(INSTALLED_S_MAX + 400)
+@pytest.mark.nightly
 async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> None:
     """Every node leads in each mix of releases, and members get snapshots from leaders of the other release."""
     await region.found(released, *NODES)
@@ -73,8 +95,9 @@ async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> 
     region.stop(*NODES)
 
 
-@pytest.mark.parametrize("released", VERSIONS)
+@pytest.mark.parametrize("released", OF_OLDER_VERSIONS)
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
+@pytest.mark.nightly
 async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion, released: Release) -> None:
     """The region's version rises when its last node is upgraded. After that an older release can't start, return or
     join, and reports why. The current code can take its place."""
@@ -122,6 +145,7 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
 
 @pytest.mark.parametrize("released", [release for release in VERSIONS if release is not Release.FIRST])
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
+@pytest.mark.nightly
 async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion, released: Release) -> None:
     """The trail verifies against heads from before, during and after. An earlier session works until revoked."""
     trail, heads = str(region.folder / "trail"), []
@@ -159,10 +183,12 @@ async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegio
 
 
 @pytest.mark.timeout(INSTALLED_S_MAX + 600)
+@pytest.mark.nightly
 async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeRegion) -> None:
     """No call fails, and the last release reads all that was written during the hold: stores, sealed files,
     undelivered audit records, the trail and a backup."""
-    released, held, trail = Release.THIRD, VERSIONS[Release.THIRD], region.folder / "trail"
+    released = OF_OLDER_VERSIONS[-1]
+    held, trail = VERSIONS[released], region.folder / "trail"
     region.settings = f'[audit]\nobjects = "{trail}"\ndigest_seconds = 2\n[serve]\nprocesses = 1\n'
 
     async def run(release: Release, command: str) -> str:

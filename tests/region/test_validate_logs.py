@@ -9,14 +9,13 @@ from typing import Any
 import pytest
 
 from keycluster.node.audit_tools.reading.sources import DIGESTS, folders_in, spans_of
-from tests.support.full import FULL
 from tests.support.node.audit_tools.checking.aws_cli import assert_valid, serving
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.support.region.machines import Machines
 from tests.support.waiting import wait_for
 
 pytestmark = [
-    pytest.mark.skipif(not FULL, reason="takes minutes; tests/node/audit/digests/test_real_region.py is shorter"),
+    pytest.mark.nightly,
     pytest.mark.timeout(400),
 ]
 

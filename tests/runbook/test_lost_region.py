@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.region.dev_region import COMMAND_S_MAX, DevRegion
 from tests.support.runbook.page import ROOT, blocks
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.skipif(not FULL, reason="two minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 LOST, LEFT = "us-east-1", "eu-west-1"
 
 

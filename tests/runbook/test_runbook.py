@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 import pytest
 
 from keycluster.node.monitoring.snapshot import NO_RECORDS
-from tests.support.full import FULL
 from tests.support.paths import SUPPORT
 from tests.support.runbook.machine import Machine, lacking
 from tests.support.runbook.page import blocks
@@ -20,7 +19,7 @@ from tests.support.runbook.reader import AUDIT, TRAIL, Reader, node_of, section
 from tests.support.runbook.wheels import build_release
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.skipif(not FULL, reason="some minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 KEYS = 1_000
 ACCOUNT = "123456789012"
 ARCHIVE = "/srv/archive"

@@ -63,7 +63,7 @@ def test_fixed_seeds_find_nothing(these: Set) -> None:
     assert sum(one.report.faults.total() for one in done) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
 def test_fresh_seeds_find_nothing(these: Set) -> None:
     first = secrets.randbits(48)

@@ -1,4 +1,7 @@
-"""Selects the test sizes: those that the docs promise (`make test-full`), or smaller ones that take a few minutes."""
+"""The size of the tests: small, or with `KEYCLUSTER_TESTS=full` as large as the docs promise.
+
+It never decides whether a test runs. Markers do that (`tiers.py`).
+"""
 
 import os
 

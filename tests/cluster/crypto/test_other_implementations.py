@@ -16,7 +16,6 @@ from keycluster.cluster import key_specs
 from keycluster.cluster.crypto.key_pairs import message_types
 from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, KEY_SPECS, RAW, Family, KeySpec
 from tests.support.cluster.crypto.pairs import PAIRS, KnownKey, Pair, digest_name
-from tests.support.full import FULL
 from tests.support.key_material import material_of
 from tests.support.kinds_region import KindsRegion
 from tests.support.region.installed import INSTALL_S_MAX, NPM, installed
@@ -187,10 +186,8 @@ BOTH_WAYS = {
 
 
 def case(value: object, spec: KeySpec, name: str) -> object:
-    is_skipped = spec.family in BY_NOBLE and not FULL
-    return pytest.param(
-        value, id=name, marks=pytest.mark.skipif(is_skipped, reason="installs noble: KEYCLUSTER_TESTS=full")
-    )
+    """Cases that need noble run at night, because they install it with npm."""
+    return pytest.param(value, id=name, marks=[pytest.mark.nightly] if spec.family in BY_NOBLE else [])
 
 
 @pytest.mark.slow
@@ -219,5 +216,5 @@ def test_every_usage_has_its_check() -> None:
     assert {pair.usage for pair in PAIRS} == set(BOTH_WAYS)
     by_noble = sum(pair.spec.family in BY_NOBLE for pair in PAIRS)
     types = sum(len(message_types(spec, name)) for spec, usage, name in PAIRS if usage == key_specs.SIGN_VERIFY)
-    print(f"\n{len(PAIRS)} pairs: {len(PAIRS) - by_noble} with OpenSSL, {by_noble} with noble (KEYCLUSTER_TESTS=full)")
+    print(f"\n{len(PAIRS)} pairs: {len(PAIRS) - by_noble} with OpenSSL, {by_noble} with noble")
     print(f"{types} kinds of signatures by pair and message type; {len(DATA_KEY_PAIRS)} specs of data key pairs")

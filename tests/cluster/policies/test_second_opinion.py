@@ -1,7 +1,7 @@
 """Another IAM simulator reaches the same decisions, except where it departs from AWS's documentation.
 
-Skipped unless `IAM_SIMULATE` names the directory where the simulator is installed
-(`tests/support/cluster/policies/second_opinion.py`).
+`IAM_SIMULATE` must name the directory where the simulator is installed
+(`tests/support/cluster/policies/second_opinion.py`). `make test-nightly` sees to that.
 """
 
 import json
@@ -18,6 +18,7 @@ from tests.support.cluster.policies.second_opinion import PACKAGE, is_installed,
 from tests.support.full import FULL
 
 pytestmark = [
+    pytest.mark.nightly,
     pytest.mark.skipif(not is_installed(), reason=f"{PACKAGE} is in no folder that IAM_SIMULATE names"),
     pytest.mark.timeout(300),
 ]

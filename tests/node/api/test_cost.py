@@ -14,7 +14,7 @@ from keycluster.simulations.benchmarks.light import READ_BYTES, connect, count_f
 from keycluster.simulations.benchmarks.ready_made import aws_unit, logged_in, native_unit
 from tests.support.node.region_in_process import ACCESS_KEY, UNTIL_S, region_in_process
 
-pytestmark = pytest.mark.skipif(IS_COMPILED, reason="a profiler sees no calls of compiled code")
+pytestmark = pytest.mark.inapplicable_if(IS_COMPILED, reason="a profiler sees no calls of compiled code")
 REQUESTS = 50
 CALLS_MAX = {"aws": 170, "native": 135}
 """Limits on calls of the product's functions for one request with its own sync, 10% above the actual count."""

@@ -23,12 +23,10 @@ from keycluster.node.audit_tools.reading.sources import folders_in
 from keycluster.node.membership import departures
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.helpers import SimHelpers
-from tests.support.full import FULL
 from tests.support.node.api.region import pass_out
 from tests.support.node.audit_tools.checking.small_trail import records_in
 from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
 
-only_full = pytest.mark.skipif(not FULL, reason="waits for deadlines: KEYCLUSTER_TESTS=full")
 CALLER = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")
 
 
@@ -116,7 +114,7 @@ async def test_lost_node_leaves_a_signed_gap(tmp_path: Path, monkeypatch: pytest
     assert (report.verdict, report.lost[0].delivered is None) == ("incomplete", False)
 
 
-@only_full
+@pytest.mark.nightly
 async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its records stay on its disk, and the trail has the gap."""
     monkeypatch.setattr(departures, "WAIT_S_MAX", 2.0)
@@ -134,7 +132,7 @@ async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path, m
     assert [lost.node for lost in report.lost] == [name]
 
 
-@only_full
+@pytest.mark.nightly
 async def test_drained_node_serves_again_while_its_removal_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

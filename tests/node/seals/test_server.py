@@ -195,6 +195,7 @@ async def test_a_configuration_that_cant_be_reached_fails_the_seals_and_not_the_
         assert "File name too long" in node.monitor.warning()
 
 
+@pytest.mark.needs_host
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a second user")
 async def test_another_user_gets_no_response(tmp_path: Path):
     async with running(tmp_path, A) as node:

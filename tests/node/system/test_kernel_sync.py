@@ -12,7 +12,10 @@ from keycluster.node.system import environment
 from keycluster.node.system.environment import RealDisk
 from keycluster.node.system.kernel_sync import KernelSync, open_kernel_sync
 
-pytestmark = pytest.mark.skipif(open_kernel_sync() is None, reason="this system has no io_submit")
+pytestmark = [
+    pytest.mark.needs_host,
+    pytest.mark.skipif(open_kernel_sync() is None, reason="this system has no io_submit"),
+]
 
 
 async def test_what_the_kernel_does_not_take_a_thread_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,6 @@ from keycluster.simulations.campaign.origin import LAYERS, code_sha256, tree_sha
 from keycluster.simulations.campaign.pool import Job, Pool, WorkerWontStart
 from keycluster.simulations.campaign.worker import MODULES
 from keycluster.simulations.runs import RunSpec, Simulator
-from tests.support.full import FULL
 
 
 @pytest.fixture
@@ -55,7 +54,7 @@ def test_every_pattern_names_modules() -> None:
     assert [pattern for pattern in HOT if not list(compiled._modules(root, [pattern]))] == []
 
 
-@pytest.mark.skipif(not FULL, reason="compiles twice: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_hot_modules_are_compiled_once_for_each_state_of_the_code(package: Path, cache: Path) -> None:
     """Compilation is reported once, changed code gets its own directory, and other modules stay interpreted."""
     cache.mkdir(mode=0o700, parents=True)
@@ -142,7 +141,7 @@ def test_worker_that_does_not_run_what_was_compiled_is_refused(tmp_path: Path) -
         list(pool.completed([Job(spec)]))
 
 
-@pytest.mark.skipif(not FULL, reason="a minute to compile: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_compiled_runs_are_the_interpreter_s() -> None:
     """Their trace hashes are identical with every kind of fault, and both find the same failures."""

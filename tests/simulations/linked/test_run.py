@@ -31,15 +31,15 @@ def test_run_finds_nothing_and_is_reproducible() -> None:
     assert run(report.drawn).trace_sha256 == report.trace_sha256
 
 
-@pytest.mark.skipif(not FULL, reason="ten minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(3_600)
-def test_100_seeds_find_nothing() -> None:
+def test_many_seeds_find_nothing() -> None:
     """Together they have many of each write and of each fault of the link."""
-    done = Counter[str]()
-    for seed in range(1, 101):
+    seeds, done = 100 if FULL else 10, Counter[str]()
+    for seed in range(1, seeds + 1):
         report = run(RunSpec(Simulator.LINKED, seed, Simulator.LINKED.time_ns))
         assert report.failures == [], seed
         done += report.operations + report.faults
     print(f"\n{done}")
-    assert min(done[f"{name} ok"] for name in ("ReplicateKey", "RotateKeyOnDemand", "UpdatePrimaryRegion")) >= 100
-    assert min(done[FaultKind.LINK_CUT], done[FaultKind.FORCED_PROMOTION]) >= 10
+    assert min(done[f"{name} ok"] for name in ("ReplicateKey", "RotateKeyOnDemand", "UpdatePrimaryRegion")) >= seeds
+    assert min(done[FaultKind.LINK_CUT], done[FaultKind.FORCED_PROMOTION]) >= seeds / 10

@@ -15,7 +15,6 @@ from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.step_context import Caller
-from tests.support.full import FULL
 from tests.support.simulations.region.clients import used, world_of
 from tests.support.simulations.region.quiet_region import in_region
 
@@ -79,8 +78,10 @@ async def all_restarted(region: SimRegion) -> None:
 
 
 TROUBLES = [leader_suspended, nobody_leads]
-if FULL:
-    TROUBLES += [idle, all_suspended, follower_cut_off, all_restarted]
+TROUBLES += [
+    pytest.param(trouble, marks=pytest.mark.nightly)
+    for trouble in (idle, all_suspended, follower_cut_off, all_restarted)
+]
 
 
 @pytest.mark.slow

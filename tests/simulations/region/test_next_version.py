@@ -22,7 +22,7 @@ PATCH = (Path(__file__).parent / "next_version.patch").read_text()
     ("kinds", "seeds"),
     [
         ((FaultKind.UPGRADE, FaultKind.TRANSFER, FaultKind.COMPACT), 2 if FULL else 1),
-        pytest.param(None, 40, marks=pytest.mark.skipif(not FULL, reason="minutes: KEYCLUSTER_TESTS=full")),
+        pytest.param(None, 40 if FULL else 4, marks=pytest.mark.nightly),
     ],
 )
 @pytest.mark.timeout(2_400)  # A seed with all faults takes over 20 s on a slow machine.

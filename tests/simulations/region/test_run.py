@@ -16,7 +16,6 @@ from keycluster.simulations.region import run as region_run
 from keycluster.simulations.region.run import SUPPORTED, run
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 from keycluster.simulations.trace import Trace
-from tests.support.full import FULL
 
 SEED = 7
 
@@ -50,7 +49,7 @@ def test_run_with_faults_finds_nothing(seed: int) -> None:
     assert report.faults.total()
 
 
-@pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_run_is_the_same_again_whatever_ran_before() -> None:
     """Keeping the trace makes no difference, and the drawn spec gives the same run."""
     first = run(spec())

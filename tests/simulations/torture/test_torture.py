@@ -23,7 +23,6 @@ from keycluster.simulations.planted.bugs import FOLDER, read_bug
 from keycluster.simulations.planted.copies import patched_copy
 from keycluster.simulations.runs import RunSpec, Simulator
 from keycluster.simulations.torture.run import SUPPORTED, demand_something_shown, draw_faults, judge
-from tests.support.full import FULL
 from tests.support.waiting import wait_for
 
 ENDS_S_MAX = 100.0
@@ -198,7 +197,7 @@ def test_folder_that_dev_can_t_use_is_refused_in_one_line(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["sealed-restart", "pause"] if FULL else ["sealed-restart"])
+@pytest.mark.parametrize("kind", ["sealed-restart", "pause"])
 def test_killed_run_leaves_a_region_that_dev_can_start(tmp_path: Path, kind: str) -> None:
     """After SIGKILL while a node is paused or lacks its seal, the key file is in place and the node is gone."""
     folder = tmp_path / "region"
@@ -241,7 +240,7 @@ def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
         assert (after.st_ino, after.st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
 
 
-@pytest.mark.skipif(not FULL, reason="half a minute of real processes; KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_planted_bug_is_found(tmp_path: Path) -> None:
     """The bug: nodes keep stale cache entries after writes, which violates contract 2 even without faults."""
     bug = read_bug(FOLDER / "cache-not-invalidated.patch")

@@ -4,4 +4,6 @@ import pytest
 
 from keycluster.node.api import IS_COMPILED
 
-interpreted_only = pytest.mark.skipif(IS_COMPILED, reason="a compiled class can't be patched or inherited from")
+interpreted_only = pytest.mark.inapplicable_if(
+    IS_COMPILED, reason="a compiled class can't be patched or inherited from"
+)

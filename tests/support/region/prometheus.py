@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.region.dev_region import HOST
 
@@ -34,7 +33,7 @@ def program(name: str) -> str:
     """The path of `prometheus` or `promtool`. Skips the test if there is none."""
     found = shutil.which(name, path=UNPACKED) or shutil.which(name)
     if found is None:
-        (pytest.fail if FULL else pytest.skip)("no Prometheus: run `make prometheus`")
+        pytest.skip("no Prometheus: run `make prometheus`")
     return found
 
 

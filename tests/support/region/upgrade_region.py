@@ -41,6 +41,7 @@ class Release(StrEnum):
     FIRST = "0.1.0"
     SECOND = "0.2.0"
     THIRD = "0.3.0"
+    FOURTH = "0.4.0"
     TODAYS = "today's"
 
     @property

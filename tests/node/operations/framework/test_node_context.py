@@ -69,7 +69,7 @@ def test_large_cache_keeps_what_is_in_use() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector visits all dictionaries")
+@pytest.mark.inapplicable_if(sys.version_info >= (3, 14), reason="its collector visits all dictionaries")
 def test_garbage_collector_does_not_visit_cached_keys(region: ContextOnMemory) -> None:
     """It would stop the node for longer than an election with 100,000 of them."""
 

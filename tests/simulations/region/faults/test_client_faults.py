@@ -16,7 +16,6 @@ from keycluster.simulations.region.run import STRIKES
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.trace import Trace
 from keycluster.simulations.workload.plan import draw_plan
-from tests.support.full import FULL
 from tests.support.simulations.region.quiet_region import in_region
 
 PLAN = replace(
@@ -58,7 +57,7 @@ def test_killed_programs_leave_calls_open_and_others_go_on() -> None:
     assert check_all(history) == []
 
 
-@pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_stopped_programs_go_on_and_hear_late() -> None:
     """Every call completes, some long after the response was sent."""
     history = History()

@@ -1,0 +1,56 @@
+# Runs the tests that take too long for every change, the compiled wheel, fresh seeds and a share of the planted bugs.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "43 1 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}
+
+env:
+  AWS_EC2_METADATA_DISABLED: "true"
+
+jobs:
+  nightly:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The runbook's tests create namespaces as root, and install Keycluster with the system's Python.
+    container:
+      image: debian:12
+      options: --privileged --init --shm-size 2g
+    env:
+      DEBIAN_FRONTEND: noninteractive
+      LANG: C.UTF-8
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - name: Install the tools that the tests use
+        run: |
+          apt-get update
+          apt-get install --yes build-essential ca-certificates curl default-jdk-headless git gnupg iproute2 jq maven \
+            openssl procps python3-dev python3-venv systemd
+          git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # Some tests run earlier releases, which they take from the history.
+          persist-credentials: false
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache-dependency-path: tests/region/sdks/*/go.sum
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - run: make test-nightly
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: simulation-failures
+          path: simulation-failures/
+          if-no-files-found: ignore

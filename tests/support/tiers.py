@@ -1,0 +1,116 @@
+"""A pytest plugin that assigns each test to a tier, which says when it runs, and selects tiers and shards.
+
+Markers and directories put every test in exactly one tier. The only way out of it is a skip, so `--no-skips` turns a
+skip into a failure. "Tiers" in tests/README.md describes the markers.
+"""
+
+from enum import StrEnum
+
+import pytest
+from hypothesis import is_hypothesis_test
+
+from keycluster.simulations.shards import Shard
+
+END_TO_END = ("region", "stored", "examples", "runbook")
+"""Tests in these directories are slow unless a marker says otherwise."""
+
+
+class Tier(StrEnum):
+    QUICK = "quick"
+    SLOW = "slow"
+    NIGHTLY = "nightly"
+    INTEGRATIONS = "integrations"
+
+
+def directory_of(item: pytest.Item) -> str:
+    """Returns the name of the entry of `tests/` that contains the test, or "" for a test elsewhere."""
+    tests = item.config.rootpath / "tests"
+    return item.path.relative_to(tests).parts[0] if item.path.is_relative_to(tests) else ""
+
+
+def tier_of(item: pytest.Item) -> Tier:
+    directory, markers = directory_of(item), {marker.name for marker in item.iter_markers()}
+    if directory == "integrations":
+        return Tier.INTEGRATIONS
+    if "nightly" in markers:
+        return Tier.NIGHTLY
+    if "slow" in markers or (directory in END_TO_END and "smoke" not in markers):
+        return Tier.SLOW
+    return Tier.QUICK
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    group = parser.getgroup("keycluster")
+    group.addoption("--tier", type=Tier, choices=list(Tier), action="append", help="run only this tier; repeatable")
+    group.addoption("--shard", type=Shard.parse, metavar="3/12", help="run only this share of the test files")
+    group.addoption("--no-skips", action="store_true", help="fail a test that is skipped, as for a missing program")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    # A shard has whole files, because the tests of a file share regions, and some build on each other.
+    files = sorted({item.path for item in items})
+    chosen_files = set(config.option.shard.of(files) if config.option.shard else files)
+    selected, deselected = [], []
+    for item in items:
+        (selected if item.path in chosen_files and _is_in_chosen_tiers(item) else deselected).append(item)
+        if reason := _why_inapplicable(item):
+            item.add_marker(pytest.mark.skip(reason=reason))
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+def _chosen_tiers(config: pytest.Config) -> list[Tier]:
+    return config.option.tier or list(Tier)
+
+
+def _is_in_chosen_tiers(item: pytest.Item) -> bool:
+    tiers = _chosen_tiers(item.config)
+    return tier_of(item) in tiers or (Tier.NIGHTLY in tiers and _is_repeated_at_night(item))
+
+
+def _is_repeated_at_night(item: pytest.Item) -> bool:
+    """Whether CI may skip the test, or gives it the same Hypothesis examples every time."""
+    return item.get_closest_marker("needs_host") is not None or is_hypothesis_test(getattr(item, "obj", None))
+
+
+def _why_inapplicable(item: pytest.Item) -> str | None:
+    return next((marker.kwargs["reason"] for marker in item.iter_markers("inapplicable_if") if marker.args[0]), None)
+
+
+def _may_skip(item: pytest.Item) -> bool:
+    is_left_to_the_night = item.get_closest_marker("needs_host") and Tier.NIGHTLY not in _chosen_tiers(item.config)
+    return bool(is_left_to_the_night or _why_inapplicable(item))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item):
+    report = yield
+    if report.skipped and item.config.option.no_skips and not _may_skip(item):
+        _fail(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Covers a module that skips itself while it is imported."""
+    report = yield
+    if report.skipped and collector.config.option.no_skips:
+        _fail(report)
+    return report
+
+
+def _fail(report: pytest.TestReport | pytest.CollectReport) -> None:
+    if hasattr(report, "wasxfail"):
+        reason = f"Expected to fail: {report.wasxfail}"
+        del report.wasxfail  # With it, pytest wouldn't count the failure for its exit status.
+    else:
+        _file, _line, reason = report.longrepr
+    report.outcome = "failed"
+    report.longrepr = f"{reason}\nSo no tier runs this test. Install what it needs, or see 'Tiers' in tests/README.md."
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """With more shards than files, some shards are empty. That is no error."""
+    shard = session.config.option.shard
+    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and shard and shard.number > 1:
+        session.exitstatus = pytest.ExitCode.OK
