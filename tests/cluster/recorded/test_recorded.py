@@ -41,6 +41,7 @@ def test_log_of_a_release_comes_to_the_same(path: Path, tmp_path: Path) -> None:
     assert replayed.tables == recorded.tables
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SHORT_LOGS, ids=lambda path: path.name)
 def test_logs_of_a_releases_tests_come_to_the_same(path: Path) -> None:
     """Every outcome, and all rows at the end of each log."""
