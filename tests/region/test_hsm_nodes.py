@@ -22,7 +22,8 @@ from kmip.pie.client import ProxyKmipClient
 from kmip.pie.objects import OpaqueObject
 
 from tests.support.full import FULL
-from tests.support.region.dev_region import REGION, DevRegion
+from tests.support.region.dev_region import REGION, DevRegion, dev_region
+from tests.support.waiting import wait_for
 
 WAIT_S_MAX = 30.0
 Aws = Callable[..., Any]
@@ -122,8 +123,8 @@ def test_aws_cli_takes_a_store_through_its_life(region: DevRegion, aws: Aws) -> 
     assert (created["CustomKeyStoreId"], created["KeyState"]) == (store, "Enabled")
 
 
-def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion, tmp_path: Path) -> None:
-    """Everything restarts, then one HSM dies, then the other. Then both are lost permanently."""
+def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion) -> None:
+    """Everything restarts, then one HSM dies, then the other."""
     kms = region.boto3(region.node("n1"))
     [store] = kms.describe_custom_key_stores()["CustomKeyStores"]
     in_store = {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": store["CustomKeyStoreId"]}
@@ -141,7 +142,24 @@ def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion, tmp
         os.kill(pid, signal.SIGKILL)
     assert refused(kms.decrypt, CiphertextBlob=blob) == "KMSInvalidStateException"
     assert kms.describe_key(KeyId=key)["KeyMetadata"]["KeyState"] == "Enabled"  # This matches AWS.
-    nothing_brings_it_back(region, kms, key, blob, tmp_path)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
+def test_keys_outlast_an_outage_of_their_hsms_but_not_their_loss(tmp_path: Path) -> None:
+    """`dev` reports that it is ready only once the store works, even if the region has recorded an outage."""
+    with dev_region(tmp_path / "region", "--nodes", "1", "--hsm", "2") as region:
+        kms = region.boto3(region.node("n1"))
+        in_store = {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": region.read()["hsm"]["custom_key_store_id"]}
+        key = kms.create_key(**in_store)["KeyMetadata"]["KeyId"]
+        blob = kms.encrypt(KeyId=key, Plaintext=b"ours")["CiphertextBlob"]
+        for pid in region.hsms():
+            os.kill(pid, signal.SIGKILL)
+        wait_for(lambda: kms.describe_custom_key_stores()["CustomKeyStores"][0]["ConnectionState"] == "FAILED")
+        region.stop()
+        region.start()
+        assert kms.decrypt(CiphertextBlob=blob)["Plaintext"] == b"ours"
+        nothing_brings_it_back(region, kms, key, blob, tmp_path)
 
 
 @pytest.mark.nightly

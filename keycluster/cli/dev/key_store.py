@@ -39,7 +39,9 @@ async def provide_store(
     store = await _find(client, officer)
     if store is None:
         return None
-    if store.connection_state == "CONNECTED":
+    # A connected store is shown as FAILED during an outage of its HSMs, and recovers by itself. It is in that state
+    # here if the HSM nodes died in the last run, or took longer to start than the region waits for them.
+    if store.connection_state in ("CONNECTED", "FAILED"):
         with trio.move_on_after(USABLE_S_MAX) as scope:
             async with trio.open_nursery() as waits:
                 for node in nodes:
