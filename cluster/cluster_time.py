@@ -33,7 +33,6 @@ OBSERVATION_NS_MAX: Final = 2 * SECOND  # Lifetime of a clock observation: eight
 TOLD_NS_MAX: Final = 5 * SECOND  # How long a follower may extrapolate the last median: several elections.
 OFFSET_NS_WARN: Final = 10 * SECOND
 OFFSET_NS_MAX: Final = 60 * SECOND
-CORRECTED_SINCE: Final = 4  # The region version from which cluster time can be set back.
 STANDSTILL_NS_MAX: Final = 60 * SECOND  # Smaller errors are waited out, because a correction ends all sessions.
 UNSAFE_TO_CONFIRM: Final = (
     "Cluster time is ahead of the clocks, so after a confirmation release 0.3.0 would destroy keys early. Upgrade all "
@@ -85,7 +84,7 @@ class ClusterClock:
         """`floor` and `running_floor` are cluster time and running time of the newest stamp in the applied state."""
         self._node = node
         self._latest = self._floor = floor
-        self.is_correctable = False  # Whether the log has reached `CORRECTED_SINCE`.
+        self.is_correctable = False  # Whether the log has reached `features.TIME_CORRECTION`.
         self._stamped_ns = self._running_ns = running_floor
         self._looked_at: Instant | None = None  # When the leader last updated `_running_ns`; None on a follower.
         self._clocks: dict[NodeId, _Heard] = {}  # This node's own clock; as leader the members' too.

@@ -8,9 +8,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-SINCE: Final = 2
-"""The region version that introduced key specs other than `SYMMETRIC_DEFAULT`, and imported key material."""
-
 SYMMETRIC_DEFAULT: Final = "SYMMETRIC_DEFAULT"
 """The name of both the symmetric encryption key spec and its only algorithm."""
 

@@ -16,8 +16,9 @@ from typing import Annotated, ClassVar, TypeAlias
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.leases.messages import LeaseMessage, Witness
-from keycluster.cluster.raft.decisions import DECISIONS_SINCE, decode_decision
+from keycluster.cluster.raft.decisions import decode_decision
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     EntryKind,
@@ -36,7 +37,7 @@ from keycluster.cluster.versions import Since, encode
 class ApplyVote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=21):
     """Tells the leader that the sender has paused before the command at `index`, and whether it failed there."""
 
-    since: ClassVar[int] = DECISIONS_SINCE
+    since: ClassVar[int] = features.VOID_COMMANDS.since
 
     term: TermNumber
     index: Index
@@ -89,7 +90,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=67):
     """Reports the sender's free disk space. While a majority lacks space, the leader rejects writes that add data."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.DISK_SPACE_REPORTS.since
 
     free_bytes: Annotated[int, msgspec.Meta(ge=0)]
 
@@ -97,7 +98,7 @@ class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 class DomainKeysAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=68):
     """Requests the domain key generations that the sender lacks. `public_key` is an ephemeral hybrid key."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     held: tuple[int, ...]
     public_key: bytes
@@ -106,7 +107,7 @@ class DomainKeysAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 class DomainKeysAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=69):
     """The requested domain key generations by number, each wrapped to the request's public key."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     wraps: tuple[tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**32)], bytes], ...]
 

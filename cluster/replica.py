@@ -15,9 +15,10 @@ derived from the state, without a log entry of its own, also needs `may_serve`.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.acknowledgements import Acknowledgements
 from keycluster.cluster.apply_voting import ApplyVoting
-from keycluster.cluster.cluster_time import CORRECTED_SINCE, ClockReading, ClockVerdict, ClusterClock, NoClusterTime
+from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterClock, NoClusterTime
 from keycluster.cluster.leases import LeaseHolder
 from keycluster.cluster.leases.follower import FollowerLeases
 from keycluster.cluster.leases.leader import LeaderLeases
@@ -32,7 +33,6 @@ from keycluster.cluster.leases.messages import (
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.peer_messages import ApplyVote, ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
-from keycluster.cluster.raft.decisions import DECISIONS_SINCE
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.raft.ready import NOTHING, Persist
@@ -459,7 +459,7 @@ class Replica:
     def _follow_core(self, now: Instant) -> None:
         """Creates `LeaderLeases` when the Raft core has become leader, and discards it when the core steps down."""
         core = self._core
-        self._clock.is_correctable = core.version >= CORRECTED_SINCE
+        self._clock.is_correctable = core.version >= features.TIME_CORRECTION.since
         leads = core.is_leader
         if self._leadership is not None and not (leads and self._leadership.term == core.term):
             self._leadership = None
@@ -480,14 +480,16 @@ class Replica:
         if self._leadership is None:
             return
         settled = self._leadership.book.settled(self._applied, now)
-        if settled > self._settled and self._core.version >= DECISIONS_SINCE:
+        if settled > self._settled and self._core.version >= features.VOID_COMMANDS.since:
             # A command that only a minority has applied may still become void.
             settled = self.voting.final(min(settled, self.voting.majority_applied(self._leadership.book.applied_at)))
         self._learn_settled(settled)
 
     def _learn_settled(self, settled: LogIndex) -> None:
         # The entries that this member lacks may void a command that its waiting reads have seen.
-        if settled > self._settled and (settled <= self._core.commit_index or self._core.version < DECISIONS_SINCE):
+        if settled > self._settled and (
+            settled <= self._core.commit_index or self._core.version < features.VOID_COMMANDS.since
+        ):
             self._settled = settled
 
     def _state_reached(self, index: LogIndex, digest: bytes) -> None:
@@ -566,7 +568,7 @@ class Replica:
 
     def _answer(self, ask: LeaseAsk, commit: LogIndex, now: Instant) -> LeaseAnswer:
         index, digest = self._applied, self._digest
-        if self._settled < index and self._core.version >= DECISIONS_SINCE:
+        if self._settled < index and self._core.version >= features.VOID_COMMANDS.since:
             # If a later command becomes void, a digest that includes it would stop the members that skipped it.
             index, digest = self._settled, self._digest_at(self._settled) or b""
         reading = self._clock.reading(self._core.membership, now)

@@ -4,16 +4,16 @@ A region is upgraded node by node, so for a while its members run two releases. 
 formats. The version to write is in the replicated state: the *region's version*. The leader raises it once every
 member's release can read the next one (node/membership/version_raiser.py).
 
-formats.md lists the changes in each version. Adding a field to a record, command or message takes one line:
+`features.py` lists the changes in each version. Adding a field to a record, command or message takes one line:
 
     owner: Annotated[str, Since(3)] = ""
 
 Such a field comes after all older ones. It isn't encoded while it and all later fields have their defaults. So a value
 that an older release can represent is still encoded exactly as that release does it, and code only has to leave the
-field at its default while the region's version is below 3. A whole new struct, such as a new command, declares its
-version in a class variable:
+field at its default while the region's version is below 3. A whole new struct, such as a new command, names its
+feature in a class variable:
 
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = features.REGION_LINKS.since
 """
 
 from collections.abc import Iterator
@@ -25,6 +25,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from keycluster.cluster.features import FEATURES
 from keycluster.cluster.invariant import require
 
 FIRST: Final = 1
@@ -59,22 +60,8 @@ KNOWN: Final = Versions(FIRST, 4)
 """The versions that this release reads and writes."""
 
 FIXES: Final = {
-    2: ("enforcement of key policies", "rotation of domain keys and CAs"),
-    3: ("revocation of sessions and join tokens", "the step budget for policies in writes"),
-    4: (
-        "correction of cluster time after wrong clocks",
-        "voiding of commands whose handler fails",
-        "a retried write's response only for its own credential",
-        "sessions, grants and replayed revocations bound to unique ids",
-        "conditions on inherited tags and on all spellings of a tag",
-        "conditions on a key's tags and aliases in RetireGrant",
-        "denials that reveal nothing about other accounts' roles",
-        "revocation and a quota for GetSessionToken's credentials",
-        "rejection of unsafe trust policies and of costly wildcards",
-        "conditions on MFA, and on the subject and audience of a session's token",
-        "the right KeyManager for new multi-Region keys",
-        "lasting drops of replicas, and the comparison of multi-Region keys between regions",
-    ),
+    version: tuple(dict.fromkeys(one.fix for one in FEATURES.values() if one.since == version and one.fix))
+    for version in range(FIRST + 1, KNOWN.newest + 1)
 }
 """The fixes that take full effect only with each region version. `keycluster status` lists those that still wait."""
 

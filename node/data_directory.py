@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Environment, FolderInUse
 from keycluster.cluster.raft.decisions import DecisionIndex
@@ -32,7 +33,6 @@ from keycluster.cluster.store.recovery import apply_decided, join_up
 from keycluster.cluster.store.rows import SumElsewhere
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import LogIndex
-from keycluster.cluster.versions import FIRST
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.domain_keys import follow_state
 from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
@@ -132,7 +132,7 @@ def open_stores(
         opened.callback(state_log.close)
         if state_log.node not in (None, config.node):
             raise StoreDamaged(config.data / LOG_FOLDER, f"this is the log of node {state_log.node}")
-        if secrets.version > FIRST:  # A founder's log has no owner yet.
+        if secrets.version >= features.LOG_OWNER.since:  # A founder's log has no owner yet.
             state_log.bind(config.node)
         state = StateStore.open(
             disk, config.data / STATE_FOLDER, keys, wal_pages_large=pages, sum_elsewhere=sum_elsewhere

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import CommandBody, Outcome, encode_command, region_caller
@@ -34,7 +35,6 @@ from keycluster.cluster.state_machine.iam.session_rows import needs_cleanup
 from keycluster.cluster.state_machine.keys.imports import expiry_commands
 from keycluster.cluster.state_machine.policy_review import needs_recheck
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
-from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.state_machine.region.archive import releasable_keys
 from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.state_machine.region.time_correction import corrected_time, needs_sweep
@@ -115,9 +115,11 @@ class Maintenance:
         for _ in range(COUNTS_MAX):
             view = self._consensus.view
             region = load_region(view)
-            if region is None or region.version < QUOTAS_SINCE:
+            if region is None or region.version < features.ACCOUNT_QUOTAS.since:
                 return
-            if region.counted == ALL_COUNTED and (region.version < row_charges.SINCE or row_charges.is_surveyed(view)):
+            if region.counted == ALL_COUNTED and (
+                region.version < features.ROW_CHARGES.since or row_charges.is_surveyed(view)
+            ):
                 return
             if not self._leads() or not await self._carry_out([CountKeys()]):
                 return

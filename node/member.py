@@ -13,6 +13,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import Environment, ServeLimits
 from keycluster.cluster.leases.messages import LeaseAsk
 from keycluster.cluster.leases.successor import best_successor
@@ -240,7 +241,7 @@ class Member:
     def _peers_with_domain_keys(self) -> list[NodeId]:
         """Returns the connected peers that support domain key requests, the leader first."""
         known = self.peers.versions()
-        peers = [peer for peer in self.peers.connected() if known[peer].newest >= DomainKeysAsk.since]
+        peers = [peer for peer in self.peers.connected() if known[peer].newest >= features.DOMAIN_KEY_ROTATION.since]
         return sorted(peers, key=lambda peer: peer != self.replica.core.leader)
 
     def actors(self) -> list[ActorSpec]:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.principal_policies import IdentityPolicies, load_identity_policies
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.policies.budget import IN_THREAD
@@ -59,7 +60,7 @@ class PolicyPrecheck:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         is_first = True
-        while (region := load_region(self._view())) is None or region.version < policy_review.SINCE:
+        while (region := load_region(self._view())) is None or region.version < features.POLICY_REVIEW.since:
             if region is not None:
                 self._is_partial = is_first
                 self._findings = await self._scan(region)

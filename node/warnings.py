@@ -2,8 +2,9 @@
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.apply_voting import SPLIT_WAIT_NS
-from keycluster.cluster.cluster_time import CORRECTED_SINCE, STANDSTILL_NS_MAX, ClockVerdict
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX, ClockVerdict
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.keys.records import parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
@@ -94,9 +95,10 @@ def time_ahead_warning(view: StateView, median: WallTime | None) -> str | None:
     region, clock = load_region(view), load_clock(view)
     if region is None or clock is None or median is None or clock.time - median <= STANDSTILL_NS_MAX:
         return None
-    if region.version < CORRECTED_SINCE:
+    if region.version < features.TIME_CORRECTION.since:
         advice = (
-            f"before region version {CORRECTED_SINCE} nothing expires, and release 0.3.0 may destroy keys early. "
+            f"before region version {features.TIME_CORRECTION.since} nothing expires, "
+            "and release 0.3.0 may destroy keys early. "
             "Finish the upgrade, and neither go back nor confirm the time"
         )
     elif region.held_before:

@@ -3,13 +3,13 @@
 from dataclasses import replace
 from typing import Final
 
-from keycluster.cluster.authorisation.denials import HIDDEN_SINCE
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import Values, named_values, request_tags
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, PolicyKind, Reason
 from keycluster.cluster.policies.budget import Budget
-from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE, fold, fold_host
+from keycluster.cluster.policies.condition_keys import fold, fold_host
 from keycluster.cluster.policies.principal_element import issuer
 from keycluster.cluster.schema.iam.identities import RoleRecord
 from keycluster.cluster.schema.iam.sessions import SessionTermsRecord
@@ -47,7 +47,7 @@ def decide_on_role(
     if role is None:
         return question, Decision(False, Reason.NO_RESOURCE_POLICY)
     policy = trust_policy_of(role, subject.budget)
-    if subject.principal.account not in ("", account) and subject.budget.version >= HIDDEN_SINCE:
+    if subject.principal.account not in ("", account) and subject.budget.version >= features.HIDDEN_ROLES.since:
         # A stranger's own conditions must not see the role's tags: the time that they take would reveal them.
         trusted = Subject(subject.principal, subject.budget).decide(question, policy)
         if not trusted.allowed and trusted.reason is not Reason.NO_IDENTITY_POLICY:
@@ -56,7 +56,7 @@ def decide_on_role(
     if not verdict.allowed:
         return question, verdict
     further = [subject.request(TAG_SESSION, arn, account, context)] if has_tags else []
-    if version >= SESSION_FACTS_SINCE and (exact := _ambiguous_issuer(subject, policy)):
+    if version >= features.ISSUER_CASE_CHECKS.since and (exact := _ambiguous_issuer(subject, policy)):
         # Both readings must allow it: the exact one alone would lift a Deny that has covered both issuers.
         further += [replace(request, exact_issuer=exact) for request in (question, *further)]
     for request in further:

@@ -11,8 +11,8 @@ Actions on the region itself need an operator's access key (`authorise_operator`
 """
 
 from collections.abc import Callable
-from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.denials import denial, precedes_resource_policy
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
@@ -20,7 +20,6 @@ from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
 from keycluster.cluster.schema.iam.sessions import is_session_token
 from keycluster.cluster.schema.iam.standing import still_stands
 from keycluster.cluster.schema.keys.lifecycle import CreateKey
@@ -29,9 +28,6 @@ from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import RegionRecord, is_confirmed
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import AccessDeniedException, ExpiredTokenException, UnrecognizedClientException
-
-TAGGING_SINCE: Final = 3
-"""The region version from which CreateKey with tags needs `kms:TagResource`."""
 
 
 def is_root_by_default(caller: Caller, key: KeyRecord) -> bool:
@@ -104,7 +100,7 @@ def further_actions(body: Body | None, version: int) -> tuple[str, ...]:
     Source: AWS KMS API Reference, "Required permissions". The other operations that need a second permission need it on
     a second key or on an alias.
     """
-    needs_tagging = isinstance(body, CreateKey) and body.tags and version >= TAGGING_SINCE
+    needs_tagging = isinstance(body, CreateKey) and body.tags and version >= features.CREATE_KEY_TAG_PERMISSION.since
     return ("kms:TagResource",) if needs_tagging else ()
 
 
@@ -115,7 +111,7 @@ def check_credential(state: StateReader, caller: Caller, now: ClusterTime, versi
     was authenticated, or if its user or role is deleted. Raises ExpiredTokenException for an expired session.
     """
     access_key = load_access_key(state, caller.access_key_id)
-    may_be_renamed = access_key is not None and is_session_token(access_key) and version >= BY_ID_SINCE
+    may_be_renamed = access_key is not None and is_session_token(access_key) and version >= features.CURRENT_ARNS.since
     if (
         access_key is None
         or not access_key.active

@@ -6,13 +6,12 @@ its tags. Only callers of the resource's account are told the cause (security.md
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.policies import AccessRequest, Decision, PolicyKind, Reason
 from keycluster.cluster.policies.explaining import refusal
 from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException
 
-HIDDEN_SINCE: Final = 4
-"""The region version from which `apply` hides other accounts' roles and identity providers, as well as their keys."""
 NAME_CHARS_MAX: Final = 700
 SID_CHARS_MAX: Final = 128
 """A `Denial` keeps this much of a name, which covers any valid ARN, and of a `Sid`, which has no limit of its own."""
@@ -42,7 +41,7 @@ def _worded(request: AccessRequest, decision: Decision) -> AccessDeniedException
     if request.action.startswith("kms:"):
         return unseen(principal.arn, request.action)
     hidden = f"User: {principal.arn} is not authorized to perform: {request.action} on resource: {request.resource}"
-    return AccessDeniedException(hidden, until=(HIDDEN_SINCE, explained))
+    return AccessDeniedException(hidden, until=(features.HIDDEN_ROLES.since, explained))
 
 
 def precedes_resource_policy(decision: Decision) -> bool:

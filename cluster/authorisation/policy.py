@@ -14,8 +14,9 @@ Source: AWS KMS developer guide, "Default key policy"; IAM User Guide, "Grammar 
 
 import json
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet, compiled
 from keycluster.cluster.policies import Policy, PolicyKind
 from keycluster.cluster.policies.budget import EVENT_LOOP_STEPS_MAX, SERVING, Budget, Meter, OverBudget
@@ -27,8 +28,6 @@ from keycluster.cluster.wire.errors import MalformedPolicyDocumentException, Uns
 POLICY_NAME = "default"  # The only name a key policy can have.
 DEPTH_MAX = 16  # IAM's grammar needs seven levels.
 VERSIONS = ("2012-10-17", "2008-10-17")
-POLICIES_SINCE: Final = 2
-"""The region version from which key policies are enforced."""
 
 
 def default_policy(account: AccountId, partition: str) -> str:
@@ -104,7 +103,9 @@ def _parse(policy: str) -> dict[str, Any]:
         document = json.loads(policy, object_pairs_hook=_unique, parse_constant=_no_constant)
     except ValueError:
         # AWS sends no message here.
-        raise MalformedPolicyDocumentException("", until=(2, "The policy document is not valid JSON")) from None
+        raise MalformedPolicyDocumentException(
+            "", until=(features.AWS_POLICY_JSON_ERROR.since, "The policy document is not valid JSON")
+        ) from None
     if not isinstance(document, dict):
         raise MalformedPolicyDocumentException("The policy document is not a JSON object")
     if "Statement" not in document:

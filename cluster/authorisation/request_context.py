@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, NoReturn
 
+from keycluster.cluster import features
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, fold
 from keycluster.cluster.policies.condition_keys import (
@@ -18,7 +19,6 @@ from keycluster.cluster.policies.condition_keys import (
     ORGANISATION_ID,
     ORGANISATION_PATH,
     SESSION_CLAIMS,
-    SESSION_FACTS_SINCE,
     UNUSED_DAYS,
 )
 from keycluster.cluster.schema.command_parts import Body
@@ -46,8 +46,6 @@ Values = Mapping[tuple[str, str], tuple[str, ...]]
 
 NO_VALUES: Final[Values] = {}
 
-EFFECTS_SINCE: Final = 4
-"""The region version from which conditions also see the tags that a call inherits or affects without naming them."""
 
 _PREFIXES: Final = {"kms:ReEncryptFrom": "source_", "kms:ReEncryptTo": "destination_"}
 """The prefix of the ReEncrypt request fields that belong to each of its two keys."""
@@ -153,13 +151,13 @@ def _federated_provider(sender: Sender, _part: str) -> tuple[str, ...]:
 
 def _session_claim(claim: str, sender: Sender, _part: str) -> tuple[str, ...]:
     token = _token_of(sender)
-    if token is None or region_version(sender.state) < SESSION_FACTS_SINCE:
+    if token is None or region_version(sender.state) < features.SESSION_CONDITIONS.since:
         return ()
     return (issuer_name(token.issuer), *token.values(claim))
 
 
 def _mfa_present(sender: Sender, _part: str) -> tuple[str, ...]:
-    is_known = sender.session_begin is not None and region_version(sender.state) >= SESSION_FACTS_SINCE
+    is_known = sender.session_begin is not None and region_version(sender.state) >= features.SESSION_CONDITIONS.since
     return ("false",) if is_known else ()
 
 

@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.assuming import TAG_SESSION, decide_on_role, trust_policy_of, values_of_assuming
 from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
@@ -29,7 +30,6 @@ from keycluster.cluster.authorisation.principals import (
     token_context,
 )
 from keycluster.cluster.authorisation.request_context import (
-    EFFECTS_SINCE,
     NO_VALUES,
     ContextLoader,
     Sender,
@@ -52,7 +52,7 @@ from keycluster.cluster.policies import (
     web_identity,
 )
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE, Source
+from keycluster.cluster.policies.condition_keys import Source
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
@@ -264,8 +264,10 @@ class SimulatedRequest:
         if action != TAG_SESSION and (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
             raise ValidationException(f"{_ASSUME_AS_BEARER} needs an identity token, and no other action takes one")
         has_claims = any(key.source is Source.SESSION for key in self.asked.conditions.keys)
-        if has_claims and self.region.version < SESSION_FACTS_SINCE:
-            raise ValidationException(f"Sessions have their token's claims from region version {SESSION_FACTS_SINCE}")
+        if has_claims and self.region.version < features.SESSION_CONDITIONS.since:
+            raise ValidationException(
+                f"Sessions have their token's claims from region version {features.SESSION_CONDITIONS.since}"
+            )
         if action in (_ASSUME_ROLE, _ASSUME_AS_BEARER, TAG_SESSION):
             return self._on_role(resource or "")
         if action == PASS_ROLE:
@@ -328,7 +330,7 @@ class SimulatedRequest:
         token, passed = self.who.token, self.who.passed_tags
         said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
         given = tuple((part, values[0]) for (name, part), values in said.items() if name == "aws:RequestTag")
-        inherited = passed if self.region.version >= EFFECTS_SINCE else NO_TERMS
+        inherited = passed if self.region.version >= features.IMPLICIT_TAG_CONDITIONS.since else NO_TERMS
         asked = replace(inherited, tags=inherited.tags + given) if token is None else passed
         context = self._context(
             {**values_of_assuming(role, self.who.session_name or SESSION, "", asked), **said}, NO_VALUES

@@ -10,12 +10,12 @@ from threading import Lock
 from typing import Final
 from weakref import WeakValueDictionary
 
+from keycluster.cluster import features
 from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy, trust
 from keycluster.cluster.policies.budget import (
     EVENT_LOOP_STEPS_MAX,
     POLICY_STEPS_MAX,
     READ_STEPS_MAX,
-    SINCE,
     UNLIMITED,
     Budget,
     Meter,
@@ -142,7 +142,7 @@ compiled: Final = CACHE.compiled
 def read_new_policy(text: str, kind: PolicyKind, version: int) -> Document:
     """Reads a policy that `apply` is about to store in a region of this version. Raises as `read_policy` does."""
     document = read_policy(text, kind, Budget(version).for_new_policy(), version=version)
-    if version >= SINCE:
+    if version >= features.STEP_BUDGET.since:
         check_ordinary_cost(document)
     return document
 
@@ -150,7 +150,7 @@ def read_new_policy(text: str, kind: PolicyKind, version: int) -> Document:
 def read_new_trust_policy(text: str, version: int) -> Document:
     """Reads the trust policy of CreateRole or UpdateAssumeRolePolicy. Raises as `read_policy` does."""
     document = read_new_policy(text, PolicyKind.TRUST, version)
-    if version >= trust.SINCE and (problem := trust.trust_problem(document)):
+    if version >= features.TRUST_POLICY_CHECKS.since and (problem := trust.trust_problem(document)):
         raise MalformedPolicyDocumentException(f"The trust policy is unsafe. {problem}")
     return document
 
@@ -203,7 +203,7 @@ def check_identity_budget(
 
     Policies that are over it already may be replaced one by one with cheaper ones.
     """
-    if budget.version < SINCE:
+    if budget.version < features.STEP_BUDGET.since:
         return
     limits = POLICY_STEPS_MAX, READ_STEPS_MAX
     before, after = (_totals(identity_policies(account, records, budget)) for records in (old, new))

@@ -8,12 +8,8 @@ The limits and every `…_STEPS` constant in this package are part of the replic
 from dataclasses import dataclass
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.versions import KNOWN
-
-SINCE: Final = 3
-"""The region version from which `apply` enforces the limits."""
-PATTERNS_SINCE: Final = 4
-"""The region version from which every pattern is charged for, and stored policies are read within a limit too."""
 
 DECISION_STEPS_MAX: Final = 3_000_000
 """The limit on the work of one policy decision. A request that needs more is denied."""
@@ -53,7 +49,7 @@ class Meter:
     __slots__ = ("is_legacy", "limit", "used")
 
     def __init__(self, limit: int, *, is_legacy: bool = False) -> None:
-        """A legacy meter counts as regions before `PATTERNS_SINCE` do."""
+        """A legacy meter counts as regions before `features.STRICT_POLICY_READING` do."""
         self.limit: Final = limit
         self.is_legacy: Final = is_legacy
         self.used = 0
@@ -69,7 +65,7 @@ class Meter:
             raise OverBudget
 
     def unless_legacy(self) -> "Meter":
-        """Returns the meter for work that regions before `PATTERNS_SINCE` don't count."""
+        """Returns the meter for work that regions before `features.STRICT_POLICY_READING` don't count."""
         return Meter(UNLIMITED) if self.is_legacy else self
 
 
@@ -83,17 +79,19 @@ class Budget:
 
     @property
     def is_legacy(self) -> bool:
-        return self.version < PATTERNS_SINCE
+        return self.version < features.STRICT_POLICY_READING.since
 
     @property
     def decision_steps_max(self) -> int:
-        return DECISION_STEPS_MAX if self.version >= SINCE else UNLIMITED
+        return DECISION_STEPS_MAX if self.version >= features.STEP_BUDGET.since else UNLIMITED
 
     def for_decision(self) -> Meter:
         return Meter(self.decision_steps_max, is_legacy=self.is_legacy)
 
     def for_new_policy(self) -> Meter:
-        return Meter(READ_STEPS_MAX if self.version >= SINCE else UNLIMITED, is_legacy=self.is_legacy)
+        return Meter(
+            READ_STEPS_MAX if self.version >= features.STEP_BUDGET.since else UNLIMITED, is_legacy=self.is_legacy
+        )
 
     def for_stored_policy(self) -> Meter:
         return Meter(UNLIMITED if self.is_legacy else STORED_READ_STEPS_MAX, is_legacy=self.is_legacy)

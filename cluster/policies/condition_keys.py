@@ -18,13 +18,9 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.versions import FIRST, KNOWN
-
-EXTENDED_SINCE: Final = 3
-"""The region version from which policies may have any claim, unknown keys, and other services' conditions."""
-SESSION_FACTS_SINCE: Final = 4
-"""The region version from which requests have `MFA_PRESENT` and `SESSION_CLAIMS`."""
 
 MFA_PRESENT: Final = "aws:MultiFactorAuthPresent"
 MFA_AGE: Final = "aws:MultiFactorAuthAge"
@@ -155,7 +151,13 @@ def _organisation_keys(whose: str, account_of: Callable[[AccessRequest], str]) -
         def answer(question: AccessRequest) -> str:
             return "".join(question.context(lookup, account_of(question)))
 
-        return ConditionKey(name, is_multi_valued=is_multi_valued, source=Source.QUESTION, answer=answer, since=3)
+        return ConditionKey(
+            name,
+            is_multi_valued=is_multi_valued,
+            source=Source.QUESTION,
+            answer=answer,
+            since=features.EXTENDED_POLICIES.since,
+        )
 
     return (
         key(f"aws:{whose}OrgID", ORGANISATION_ID, is_multi_valued=False),
@@ -211,7 +213,7 @@ _KEYS: Final = (
         _RETIRING,
         source=Source.QUESTION,
         answer=_unused_days,
-        since=3,
+        since=features.EXTENDED_POLICIES.since,
     ),
     ConditionKey("kms:ValidTo", ValueType.DATE, _IMPORT),
     ConditionKey("kms:ViaService", source=Source.QUESTION, answer=_via_service),
@@ -235,9 +237,9 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalType", source=Source.QUESTION, answer=lambda question: question.principal.type),
     ConditionKey("aws:userid", source=Source.QUESTION, answer=lambda question: question.principal.user_id),
     ConditionKey("aws:username", source=Source.QUESTION, answer=lambda question: question.principal.user_name),
-    ConditionKey("aws:FederatedProvider", since=3),
-    ConditionKey("aws:PrincipalTag", separator="/", since=3),
-    ConditionKey("aws:SourceIdentity", since=3),
+    ConditionKey("aws:FederatedProvider", since=features.EXTENDED_POLICIES.since),
+    ConditionKey("aws:PrincipalTag", separator="/", since=features.EXTENDED_POLICIES.since),
+    ConditionKey("aws:SourceIdentity", since=features.EXTENDED_POLICIES.since),
     # Properties of the resource.
     ConditionKey("aws:RequestTag", actions=_TAGGING, separator="/"),
     ConditionKey("aws:ResourceAccount", source=Source.QUESTION, answer=lambda question: question.account),
@@ -262,12 +264,14 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalServiceNamesList", is_multi_valued=True, source=Source.FIXED),
     ConditionKey("aws:SourceAccount", source=Source.FIXED),
     ConditionKey("aws:SourceArn", ValueType.ARN, source=Source.FIXED),
-    ConditionKey("aws:SourceOrgID", source=Source.FIXED, since=3),
-    ConditionKey("aws:SourceOrgPaths", is_multi_valued=True, source=Source.FIXED, since=3),
+    ConditionKey("aws:SourceOrgID", source=Source.FIXED, since=features.EXTENDED_POLICIES.since),
+    ConditionKey(
+        "aws:SourceOrgPaths", is_multi_valued=True, source=Source.FIXED, since=features.EXTENDED_POLICIES.since
+    ),
     # Nobody can use MFA. As at AWS, the first key is false for temporary credentials, and absent otherwise. Both are
     # strings, because older releases have stored them with every operator.
-    ConditionKey(MFA_PRESENT, since=SESSION_FACTS_SINCE),
-    ConditionKey(MFA_AGE, source=Source.FIXED, since=SESSION_FACTS_SINCE),
+    ConditionKey(MFA_PRESENT, since=features.SESSION_CONDITIONS.since),
+    ConditionKey(MFA_AGE, source=Source.FIXED, since=features.SESSION_CONDITIONS.since),
     # VPCs and a client's claims about itself: no node knows these.
     *(
         ConditionKey(name, source=Source.NOBODY)
@@ -284,20 +288,41 @@ _KEYS: Final = (
     # Requests to assume a role.
     ConditionKey("sts:ExternalId", actions=_IN_ROLE[:1]),
     ConditionKey("sts:RoleSessionName", actions=_IN_ROLE),
-    ConditionKey("sts:SourceIdentity", actions=(*_IN_ROLE, "sts:SetSourceIdentity"), since=3),
-    ConditionKey("sts:TransitiveTagKeys", actions=(*_IN_ROLE, "sts:TagSession"), is_multi_valued=True, since=3),
+    ConditionKey(
+        "sts:SourceIdentity", actions=(*_IN_ROLE, "sts:SetSourceIdentity"), since=features.EXTENDED_POLICIES.since
+    ),
+    ConditionKey(
+        "sts:TransitiveTagKeys",
+        actions=(*_IN_ROLE, "sts:TagSession"),
+        is_multi_valued=True,
+        since=features.EXTENDED_POLICIES.since,
+    ),
     # Requests to IAM.
-    ConditionKey("iam:AWSServiceName", actions=("iam:CreateServiceLinkedRole",), since=3),
-    ConditionKey("iam:PermissionsBoundary", ValueType.ARN, since=3),
-    ConditionKey("iam:PolicyARN", ValueType.ARN, _ATTACHING, since=3),
-    ConditionKey("iam:ResourceTag", separator="/", since=3),
-    ConditionKey("iam:PassedToService", actions=("iam:AddRoleToInstanceProfile",), since=3),
+    ConditionKey(
+        "iam:AWSServiceName", actions=("iam:CreateServiceLinkedRole",), since=features.EXTENDED_POLICIES.since
+    ),
+    ConditionKey("iam:PermissionsBoundary", ValueType.ARN, since=features.EXTENDED_POLICIES.since),
+    ConditionKey("iam:PolicyARN", ValueType.ARN, _ATTACHING, since=features.EXTENDED_POLICIES.since),
+    ConditionKey("iam:ResourceTag", separator="/", since=features.EXTENDED_POLICIES.since),
+    ConditionKey(
+        "iam:PassedToService", actions=("iam:AddRoleToInstanceProfile",), since=features.EXTENDED_POLICIES.since
+    ),
     # Only requests for operations that don't exist here have these.
-    ConditionKey("iam:AssociatedResourceArn", ValueType.ARN, source=Source.FIXED, since=3),
-    ConditionKey("iam:OrganizationsPolicyId", source=Source.FIXED, since=3),
-    ConditionKey("sts:AWSServiceName", source=Source.FIXED, since=3),
-    ConditionKey("sts:IdentityTokenAudience", is_multi_valued=True, source=Source.FIXED, since=3),
-    ConditionKey("sts:RequestContextProviders", ValueType.ARN, is_multi_valued=True, source=Source.FIXED, since=3),
+    ConditionKey(
+        "iam:AssociatedResourceArn", ValueType.ARN, source=Source.FIXED, since=features.EXTENDED_POLICIES.since
+    ),
+    ConditionKey("iam:OrganizationsPolicyId", source=Source.FIXED, since=features.EXTENDED_POLICIES.since),
+    ConditionKey("sts:AWSServiceName", source=Source.FIXED, since=features.EXTENDED_POLICIES.since),
+    ConditionKey(
+        "sts:IdentityTokenAudience", is_multi_valued=True, source=Source.FIXED, since=features.EXTENDED_POLICIES.since
+    ),
+    ConditionKey(
+        "sts:RequestContextProviders",
+        ValueType.ARN,
+        is_multi_valued=True,
+        source=Source.FIXED,
+        since=features.EXTENDED_POLICIES.since,
+    ),
 )
 
 KEYS: Final = {key.name.lower(): key for key in _KEYS}
@@ -307,8 +332,8 @@ CLAIMS: Final = {
     claim: ConditionKey(f"oidc:{claim}", actions=_IN_ROLE[1:], is_multi_valued=claim == "amr")
     for claim in ("sub", "aud", "amr")
 }
-"""The claims of an identity token that a trust policy can test in every version. From `EXTENDED_SINCE` on it can test
-any claim. Policies write the issuer's address for `oidc`."""
+"""The claims of an identity token that a trust policy can test in every version. From `features.EXTENDED_POLICIES` on
+it can test any claim. Policies write the issuer's address for `oidc`."""
 
 SESSION_CLAIMS: Final = {claim: ConditionKey(f"ISSUER:{claim}", source=Source.SESSION) for claim in ("sub", "aud")}
 """The claims that a session keeps of the token that started it, for all policies except trust policies."""
@@ -349,7 +374,7 @@ def find_key(written: str, issuers: Iterable[str] = (), version: int = KNOWN.new
     part = ""
     if key is None or key.separator:
         key, part = _with_part(name, issuers)
-    if key is None and version >= EXTENDED_SINCE:
+    if key is None and version >= features.EXTENDED_POLICIES.since:
         key, part = _any_claim(name, issuers)
     if key is None or key.source is Source.NOBODY or key.since > version:
         raise UnknownKey(f"The condition key {written} is never known here, so a policy with it can't keep its promise")

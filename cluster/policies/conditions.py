@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from keycluster.cluster import features
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import (
     ORDINARY_CHARACTERS,
@@ -23,15 +24,7 @@ from keycluster.cluster.policies.budget import (
     ORDINARY_LIST_VALUES,
     Meter,
 )
-from keycluster.cluster.policies.condition_keys import (
-    EXTENDED_SINCE,
-    MFA_AGE,
-    MFA_PRESENT,
-    ConditionKey,
-    Source,
-    ValueType,
-    fold,
-)
+from keycluster.cluster.policies.condition_keys import MFA_AGE, MFA_PRESENT, ConditionKey, Source, ValueType, fold
 from keycluster.cluster.policies.operators import FOLD_STEPS, OPERATORS, Operator, parse_date
 from keycluster.cluster.policies.patterns import (
     TOKEN_STEPS,
@@ -316,7 +309,11 @@ class ConditionReader:
             return _Absence(key, part, wanted), TEST_STEPS + VALUE_STEPS * count
         if operator is None:
             raise ValueError(f"{written} is not an operator")
-        if key.name == _VALID_TO.name and ValueType.DATE not in operator.types and keys.version >= EXTENDED_SINCE:
+        if (
+            key.name == _VALID_TO.name
+            and ValueType.DATE not in operator.types
+            and keys.version >= features.EXTENDED_POLICIES.since
+        ):
             key = _VALID_TO
         self._check(key, operator, quantifier, values=len(values))
         forbids = keys.is_allow == operator.is_negated

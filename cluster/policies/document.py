@@ -17,6 +17,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.policies import strict_json
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import (
@@ -26,7 +27,7 @@ from keycluster.cluster.policies.budget import (
     Meter,
     OverBudget,
 )
-from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, UnknownKey, fold
+from keycluster.cluster.policies.condition_keys import UnknownKey, fold
 from keycluster.cluster.policies.conditions import (
     ConditionReader,
     IneffectiveCondition,
@@ -55,7 +56,6 @@ from keycluster.cluster.policies.statement_keys import StatementKeys
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
-DUPLICATES_NAMED_SINCE: Final = 4
 MESSAGE_CHARACTERS_MAX: Final = 1_000
 SYNTAX: Final = "Syntax errors in policy."
 """The error message that AWS IAM returns, without details, for most malformed policies."""
@@ -239,10 +239,10 @@ def _read(text: str, kind: PolicyKind, reading: Meter, version: int) -> Document
     except strict_json.DuplicateName as error:
         # Other parsers accept such a text, so its author couldn't find the fault from AWS's message.
         old = "" if on_key else SYNTAX
-        if version < DUPLICATES_NAMED_SINCE:
+        if version < features.DUPLICATE_NAME_ERROR.since:
             raise _malformed(old, str(error), detail=error) from None
         message = f"{old} {error}".lstrip()[:MESSAGE_CHARACTERS_MAX]
-        raise MalformedPolicyDocumentException(message, until=(DUPLICATES_NAMED_SINCE, old)) from None
+        raise MalformedPolicyDocumentException(message, until=(features.DUPLICATE_NAME_ERROR.since, old)) from None
     except ValueError as error:
         reason = f"The policy is not valid JSON: {error}"
         raise _malformed("" if on_key else SYNTAX, reason, detail=error) from None  # AWS KMS sends no message here.
@@ -251,7 +251,7 @@ def _read(text: str, kind: PolicyKind, reading: Meter, version: int) -> Document
     except InvalidPrincipal as error:
         raise _invalid_principal(kind, error, f"{reader.location}: {error} is not valid here.{error.advice}") from None
     except UnknownKey as error:
-        advice = _UNKNOWN_KEY_ADVICE if version >= EXTENDED_SINCE else ""
+        advice = _UNKNOWN_KEY_ADVICE if version >= features.EXTENDED_POLICIES.since else ""
         raise _malformed(str(error), f"({reader.location}){advice}") from None
     except (ElementMalformed, IneffectiveCondition, BadVariable) as error:
         raise _malformed(str(error), f"({reader.location})") from None
@@ -295,7 +295,7 @@ class _Reader:
     def __init__(self, kind: PolicyKind, reading: Meter, version: int) -> None:
         self._kind = kind
         self._version = version
-        self._is_extended_identity = kind is PolicyKind.IDENTITY and version >= EXTENDED_SINCE
+        self._is_extended_identity = kind is PolicyKind.IDENTITY and version >= features.EXTENDED_POLICIES.since
         """Whether other services' actions and resources are checked for syntax only, and left out."""
         self._issuers: frozenset[str] = frozenset()
         self._reading = reading

@@ -6,8 +6,8 @@ A claim of an unregistered issuer is no reason to reject a policy: the issuer ma
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
+from keycluster.cluster import features
 from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
-from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE
 from keycluster.cluster.policies.document import Document, LazyTests, Statement
 from keycluster.cluster.wire.access import (
     CHECKED_ISSUER_CHARACTERS_MAX,
@@ -51,7 +51,9 @@ def _claim_problem(key: str, issuer: str, checked: Collection[str], claims: Chec
     issuer = issuer[:CHECKED_ISSUER_CHARACTERS_MAX]
     if claims is None or issuer not in checked:
         return f"the issuer in {key} wasn't checked. It must be registered in the policy's region"
-    causes = [] if claims.sessions_have_claims else [f" until the region is at version {SESSION_FACTS_SINCE}"]
+    causes = (
+        [] if claims.sessions_have_claims else [f" until the region is at version {features.SESSION_CONDITIONS.since}"]
+    )
     if issuer in claims.unregistered_issuers:
         causes.append(
             f": https://{issuer} isn't a registered issuer. Compare the spelling, the path's case and any final slash "

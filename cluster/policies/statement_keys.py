@@ -1,6 +1,6 @@
 """Looks up the condition keys of one statement, including those that the catalogue doesn't have.
 
-From `EXTENDED_SINCE` on, two kinds of key outside the catalogue are accepted:
+From `features.EXTENDED_POLICIES` on, two kinds of key outside the catalogue are accepted:
 
 - Another service's key, in an identity policy's statement that names actions of that service. It is absent from every
   request to KMS, IAM and STS, as it is at AWS.
@@ -11,9 +11,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.policies.condition_keys import (
-    EXTENDED_SINCE,
-    SESSION_FACTS_SINCE,
     ConditionKey,
     Source,
     UnknownKey,
@@ -66,11 +65,11 @@ class StatementKeys:
             return find_key(written, self.issuers, self.version)
         except UnknownKey:
             name = fold(written)
-            if self.version < EXTENDED_SINCE or _KEY.fullmatch(name) is None:
+            if self.version < features.EXTENDED_POLICIES.since or _KEY.fullmatch(name) is None:
                 raise
             if name.partition(":")[0] in self.other_services and name not in _OF_SESSIONS:
                 return ConditionKey(written, source=Source.FIXED), ""
-            has_claims = self.has_session_claims and self.version >= SESSION_FACTS_SINCE
+            has_claims = self.has_session_claims and self.version >= features.SESSION_CONDITIONS.since
             if has_claims and (claim := find_session_claim(written)):
                 self.session_claims[written] = claim[1]
                 return claim

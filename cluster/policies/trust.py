@@ -15,9 +15,6 @@ from keycluster.cluster.policies.document import Document, Statement
 from keycluster.cluster.policies.principal_element import issuer
 from keycluster.cluster.policies.shared_issuers import SHARED_ISSUERS, TenantClaim
 
-SINCE: Final = 4
-"""The region version from which a trust policy with such a problem is rejected."""
-
 _VARIABLE: Final = re.compile(r"\$\{")
 _OPENINGS: Final = {
     "StringEquals": _VARIABLE,

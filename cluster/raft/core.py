@@ -17,10 +17,11 @@ erratum on single-server changes (raft-dev, 2015), and design.md's rules L4, L7,
 from collections import deque
 from collections.abc import Iterable, Sequence
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import require
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.config import Jitter, RaftConfig
-from keycluster.cluster.raft.decisions import DECISIONS_SINCE, encode_decision
+from keycluster.cluster.raft.decisions import encode_decision
 from keycluster.cluster.raft.election import Election
 from keycluster.cluster.raft.errors import HandingOver, MembershipRefused, NotLeader, ProposalsFull, TransferRefused
 from keycluster.cluster.raft.follower_log import FollowerLog
@@ -264,7 +265,7 @@ class RaftCore(RaftStatus):
         """Appends the decision on a committed command; returns its index. Raises `NotLeader`, `HandingOver`."""
         self._member.now = now
         self._require_leading()
-        require(self.version >= DECISIONS_SINCE, f"a decision in version {self.version}")
+        require(self.version >= features.VOID_COMMANDS.since, f"a decision in version {self.version}")
         return self._replication.append(EntryKind.DECISION, [encode_decision(command, is_void=is_void)])
 
     def _append_membership(self, membership: Membership, context: bytes) -> LogIndex:
@@ -409,7 +410,7 @@ class RaftCore(RaftStatus):
         if self._handed_out >= m.log.commit_index or m.is_installing:
             return []
         end = min(m.log.commit_index, m.log.stable_index)
-        if m.versions.newest >= DECISIONS_SINCE:  # A later entry may make any of these void.
+        if m.versions.newest >= features.VOID_COMMANDS.since:  # A later entry may make any of these void.
             end = m.decisions.applicable(min(end, m.caught_up_index), commit=m.log.commit_index)
         if self._handed_out >= end:
             return []

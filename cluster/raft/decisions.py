@@ -7,9 +7,6 @@ from typing import Final, NamedTuple
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.types import LogIndex
 
-DECISIONS_SINCE: Final = 4
-"""The region version from which commands can be void."""
-
 _PAYLOAD: Final = struct.Struct(">QB")
 
 

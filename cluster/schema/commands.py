@@ -23,9 +23,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.iam.credentials import WebIdentity
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE, IdentityKind
+from keycluster.cluster.schema.iam.identities import IdentityKind
 from keycluster.cluster.schema.iam.issuers import issuer_name
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.types import AccountId, ClusterTime, RunningTime
@@ -42,7 +43,6 @@ NO_REQUEST_ID = bytes(REQUEST_ID_BYTES)  # For internal commands, whose outcomes
 NO_PARAMS_HASH = bytes(PARAMS_HASH_BYTES)
 UNDATED = RunningTime(0)  # For internal commands, whose age is not checked.
 COMMAND_BYTES_MAX = 262_144  # The largest is a CreateKey: policy, description and 50 tags can take 140 KiB.
-TLS_SINCE = 2  # From this region version on, commands record whether their request arrived over TLS.
 TIME_MAX = ClusterTime(2**62)  # In the year 2116. Any time scheduled from it still fits a u64.
 
 _STAMP = struct.Struct(">BQQ")
@@ -78,7 +78,8 @@ class Caller(Part, frozen=True):
     # The unique id of the user or role, from the access key's record. For an identity token: its issuer, audience and
     # subject, separated by newlines because each may contain colons.
     identity: Annotated[str, Since(2)] = ""
-    secure: Annotated[bool, Since(TLS_SINCE)] = False  # Whether the request arrived over TLS, for policy conditions.
+    secure: Annotated[bool, Since(features.SECURE_TRANSPORT.since)] = False
+    """Whether the request arrived over TLS, for policy conditions."""
     scope: Annotated[str, Since(3)] = ""  # The access key's limited scope, if it has one.
     token_digest: Annotated[str, Since(4)] = ""  # `WebIdentity.digest`, if the caller presented an identity token.
 
@@ -104,7 +105,7 @@ class Caller(Part, frozen=True):
 
     def known_in(self, version: int) -> "Caller":
         """Returns the caller as a region of this version encodes it: version 1 can't record the use of TLS."""
-        return replace(self, secure=self.secure and version >= TLS_SINCE)
+        return replace(self, secure=self.secure and version >= features.SECURE_TRANSPORT.since)
 
     @property
     def requester(self) -> str:
@@ -117,7 +118,7 @@ class Caller(Part, frozen=True):
         A user's leaves out the ARN, so that a retry is still recognised after a rename.
         """
         is_user = self.identity.startswith(IdentityKind.USER.value)
-        return self.identity if is_user and version >= BY_ID_SINCE else self.requester
+        return self.identity if is_user and version >= features.RETRY_CREDENTIALS.since else self.requester
 
 
 def region_caller(source: str) -> Caller:

@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import authorise_operator, check_confirmed, check_credential
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.invariant import require
@@ -50,7 +51,6 @@ from keycluster.cluster.state_machine.requests import check_age, is_remembered, 
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.versions import FIRST, encode
-from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException, AlreadyExistsException, KmsError, KMSInternalException
 
 NOTHING: Final = msgspec.msgpack.encode(None)  # The response to entries that no caller waits for.
@@ -147,7 +147,9 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
             authorise_again(_transition(committed, access_key), command.body, repeated.ok)
         return repeated
     check_age(command, now)
-    is_exempt = committed.version >= 3 and access_key is not None and access_key.operator
+    is_exempt = (
+        committed.version >= features.UNTHROTTLED_OPERATORS.since and access_key is not None and access_key.operator
+    )
     remembered = make_room(state, command.caller.request_scope(committed.version), now, is_exempt=is_exempt)
     outcome = _judge(committed, access_key)
     refusal = outcome.error()
@@ -203,5 +205,5 @@ def _run(transition: Transition, committed: _Committed) -> Outcome:
 
 
 def _refused(refusal: KmsError, version: int) -> Outcome:
-    denial = refusal.denial if version >= Denial.since else None
+    denial = refusal.denial if version >= features.DENIAL_CAUSES.since else None
     return Outcome(error_code=refusal.code, error_message=refusal.message_in(version), denial=denial)

@@ -2,6 +2,7 @@
 
 from typing import Annotated, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.assuming import trust_policy_of
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import IdentityPolicies
@@ -64,7 +65,9 @@ class PolicyChecker:
             )
             if isinstance(holder, RoleRecord):
                 own = (trust_policy_of(holder, budget),)
-                problem = trust.trust_problem(own[0].document) if budget.version >= trust.SINCE else ""
+                problem = (
+                    trust.trust_problem(own[0].document) if budget.version >= features.TRUST_POLICY_CHECKS.since else ""
+                )
         self.steps += sum(policy.read_steps for policy in (*own, *inline))
         is_over = is_over_budget(*own) or is_over_budget(*inline)
         return PolicyFindingRecord(arn, is_over, problem) if is_over or problem else None

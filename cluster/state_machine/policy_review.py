@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.iam.groups import GroupRecord
@@ -41,8 +42,6 @@ from keycluster.cluster.state_machine.policy_checks import (
     holder_in,
 )
 
-SINCE: Final = 4
-
 _RECHECKED: Final = (Table.COSTLY_POLICIES, Table.USERS, Table.ROLES)
 _PROGRESS_ROW: Final = b"policies"
 _RECHECK: Final = b"recheck"
@@ -69,7 +68,7 @@ def note_write(state: StateWriter, region: RegionRecord, table: int, key: bytes,
     """Updates the findings before a row is written, or deleted if `new` is None."""
     if table not in REVIEWED_TABLES:
         return
-    if region.version < SINCE or table == Table.KEYS:  # These can only lose a finding.
+    if region.version < features.POLICY_REVIEW.since or table == Table.KEYS:  # These can only lose a finding.
         is_listed = state.get(Table.COSTLY_POLICIES, _finding_row(table, key)) is not None
         if is_listed and (new is None or _checker(region).row(table, key, new) is None):
             _set(state, _finding_row(table, key), None)
@@ -105,7 +104,7 @@ def _policies_in(table: int, row: bytes | None) -> _Policies:
 
 def review_batch(state: StateWriter, region: RegionRecord) -> None:
     """Continues the first scan or, after it, one recheck for about `BATCH_STEPS`. Accounts take turns."""
-    if region.version < SINCE:
+    if region.version < features.POLICY_REVIEW.since:
         return
     first = _progress(state)
     if not is_reviewed(state):

@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.limits import ALIASES_PER_KEY_MAX
 from keycluster.cluster.schema.records import (
@@ -31,7 +32,6 @@ from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import LimitExceededException
 
-SINCE: Final = 2
 KEYS_MAX: Final = 100_000
 BYTES_MAX: Final = 1 << 30
 BLOCK_BYTES: Final = 512  # A key without policy, tags or aliases takes one block.
@@ -52,7 +52,7 @@ def count_key(
 
     Raises LimitExceededException if that exceeds the quota, unless `enforce` is false, as it is for internal commands.
     """
-    if region.version >= SINCE and key.key_id <= region.counted and (keys or growth):
+    if region.version >= features.ACCOUNT_QUOTAS.since and key.key_id <= region.counted and (keys or growth):
         _count(state, key.account, keys=keys, growth=growth, enforce=enforce)
 
 
@@ -78,7 +78,8 @@ def _counted(state: StateReader, owner: AccountId, *, keys: int, growth: int, en
     if enforce and growth > 0 and counted.bytes_used > bytes_max(account):
         excess = f"would take more than {bytes_max(account):,} bytes, its quota"
         raise LimitExceededException(
-            f"The account's keys, aliases, grants, users and roles {excess}", until=(3, f"The account's keys {excess}")
+            f"The account's keys, aliases, grants, users and roles {excess}",
+            until=(features.ROW_CHARGES.since, f"The account's keys {excess}"),
         )
     return counted
 
@@ -93,7 +94,7 @@ def bytes_max(account: AccountRecord) -> int:
 
 def aliases_max(state: StateReader, region: RegionRecord, account: AccountId) -> int:
     """Returns the account's limit on aliases per key."""
-    own = load_account(state, account).aliases_max if region.version >= SINCE else None
+    own = load_account(state, account).aliases_max if region.version >= features.ACCOUNT_QUOTAS.since else None
     return ALIASES_PER_KEY_MAX if own is None else own
 
 

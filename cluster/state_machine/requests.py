@@ -33,6 +33,7 @@ sent this copy. The argument relies only on the order of the log, not on any nod
 only if its caller repeats it minutes after it was executed.
 """
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken, require
 from keycluster.cluster.schema.commands import (
     NO_REQUEST_ID,
@@ -43,7 +44,6 @@ from keycluster.cluster.schema.commands import (
     decode_outcome,
     encode_outcome,
 )
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
 from keycluster.cluster.schema.records import StateReader, StateWriter, Table, decode_record, load, store
 from keycluster.cluster.schema.requests import (
     PrincipalRecord,
@@ -115,7 +115,7 @@ def recall(state: StateWriter, command: Command, now: RunningTime, version: int)
         outcome = decode_outcome(request.outcome)
     except CommandMalformed:
         raise InvariantBroken("a remembered outcome doesn't decode") from None
-    if version >= BY_ID_SINCE and not _was_sent_by(command.caller, request, outcome):
+    if version >= features.RETRY_CREDENTIALS.since and not _was_sent_by(command.caller, request, outcome):
         raise RequestAlreadyExecutedException(OTHER_CREDENTIAL_TEXT)
     if request.params_hash != command.params_hash:
         raise IdempotentParameterMismatchException("This request id was used before with other parameters")
@@ -164,7 +164,7 @@ def remember(
 ) -> None:
     """Stores the outcome of `command`. `remembered` is the record that `make_room` returned."""
     hashed = principal_row(command.caller.request_scope(version))
-    credential = command.caller.credential if version >= BY_ID_SINCE else ""
+    credential = command.caller.credential if version >= features.RETRY_CREDENTIALS.since else ""
     sequence, expires = remembered.next, RunningTime(now + REMEMBERED_NS)
     request = RequestRecord(command.params_hash, encode_outcome(outcome), expires, sequence, credential)
     store(state, Table.REQUESTS, request_row(hashed, command.request_id), request)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.iam.groups import GroupRecord
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
 from keycluster.cluster.schema.keys.records import KeyRecord
@@ -31,7 +32,6 @@ from keycluster.cluster.state_machine import policy_review
 from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
 from keycluster.cluster.types import AccountId
 
-SINCE: Final = 3
 SURVEYED_ROWS_MAX: Final = 32
 SURVEYED_BYTES_MAX: Final = 32_768
 """The size limit of one batch of the background scan, so that it compiles at most one or two long policies."""
@@ -92,7 +92,11 @@ def charge_for(table: int, key: bytes, row: bytes) -> tuple[AccountId, int]:
 
 def is_surveyed(state: StateReader, table: int = _DONE, key: bytes = b"") -> bool:
     """Whether the survey has charged this row or, without a row, `survey` has only rechecks left to do."""
-    if table == _DONE and region_version(state) >= policy_review.SINCE and not policy_review.is_reviewed(state):
+    if (
+        table == _DONE
+        and region_version(state) >= features.POLICY_REVIEW.since
+        and not policy_review.is_reviewed(state)
+    ):
         return False
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord)
     return last is not None and (table, key) <= (last.table, last.key)
@@ -144,14 +148,14 @@ def survey(state: StateWriter, region: RegionRecord) -> None:
     """Charges the next few rows from before version 3, and reviews the next few policies."""
     policy_review.review_batch(state, region)
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord) or SurveyRecord()
-    if region.version < SINCE or last.table == _DONE:
+    if region.version < features.ROW_CHARGES.since or last.table == _DONE:
         return
     rows, last = _next_rows(state, last)
     charges = Counter[AccountId]()
     for table, key, row in rows:
         account, size = charge_for(table, key, row)
         charges[account] += size
-        if table in _WITH_POLICIES and region.version < policy_review.SINCE:
+        if table in _WITH_POLICIES and region.version < features.POLICY_REVIEW.since:
             policy_review.review_row(state, region, table, key, row)
     for account, size in sorted((+charges).items()):
         count_bytes(state, account, size, enforce=False)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import (
     authorise_on,
     authorise_on_key,
@@ -65,7 +66,6 @@ from keycluster.cluster.state_machine.multi_region.settle import settle, upgrade
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
 from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, KeyId, LogIndex
-from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 
 SEALED_BYTES_MAX: Final = 1_024
@@ -92,7 +92,7 @@ class Transition:
     unique_ids: dict[str, str] = field(default_factory=dict)  # Of the users, roles and groups named, for the journal.
 
     def __post_init__(self) -> None:
-        if self.version >= row_charges.SINCE:
+        if self.version >= features.ROW_CHARGES.since:
             self.state = row_charges.ChargedState(self.state, self.region, enforce=not self.caller.is_region)
 
     @property
@@ -271,7 +271,7 @@ class Transition:
 
         Unlike `check_sealed`, this checks nothing until the region has rotated its domain key.
         """
-        has_rotated = self.version > FIRST and self.region.generation > FIRST_GENERATION
+        has_rotated = self.version >= features.DOMAIN_KEY_ROTATION.since and self.region.generation > FIRST_GENERATION
         if has_rotated and generation_claimed(sealed) != self.region.generation:
             raise KMSInternalException(DOMAIN_KEY_CHANGED)
 

@@ -9,9 +9,10 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
 from keycluster.cluster.invariant import InvariantBroken, require
-from keycluster.cluster.raft.decisions import DECISIONS_SINCE, CommandDecision, decode_decision
+from keycluster.cluster.raft.decisions import CommandDecision, decode_decision
 from keycluster.cluster.raft.messages import COMMAND, Entry, EntryKind
 from keycluster.cluster.schema.commands import STAMP_BYTES, Outcome, tag_of
 from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
@@ -69,7 +70,7 @@ def apply_as_decided(
     except MACHINE_FAILURES:
         raise
     except Exception as failure:
-        if region_version(state) < DECISIONS_SINCE:
+        if region_version(state) < features.VOID_COMMANDS.since:
             raise
         if is_void is not None:
             raise failed_alone(entry, failure) from None

@@ -4,9 +4,11 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from keycluster.cluster import features
+
 
 class Denial(Struct, frozen=True, array_like=True):
-    since: ClassVar[int] = 4
+    since: ClassVar[int] = features.DENIAL_CAUSES.since
 
     account: str
     """The account that owns the deciding policy. Only its trail gets the denial."""

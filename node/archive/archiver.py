@@ -7,12 +7,13 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Environment, ObjectStoreFailed
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.archive import SINCE, ArchiveChain, ArchiveRecord, ConfigureArchive, load_archive
+from keycluster.cluster.schema.region.archive import ArchiveChain, ArchiveRecord, ConfigureArchive, load_archive
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.clock import applied_time, load_clock
 from keycluster.cluster.schema.region.records import load_region, region_version
@@ -155,7 +156,7 @@ class Archiver:
     async def _step(self) -> float:
         """Does the most urgent work, and returns the time until the next step."""
         view = self._consensus.view
-        if region_version(view) < SINCE:
+        if region_version(view) < features.ARCHIVE.since:
             return LOOK_EVERY_S
         if self._needs_configuration():
             return 0 if await self._configure(None) else RETRY_S

@@ -4,8 +4,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.archive import SINCE, ArchiveRecord, load_archive, unarchived_keys
+from keycluster.cluster.schema.region.archive import ArchiveRecord, load_archive, unarchived_keys
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import SECOND
@@ -65,8 +66,11 @@ def archive_warnings(state: StateReader, condition: ArchiverCondition | None) ->
             )
         return
     config = condition.config
-    if region_version(state) < SINCE:
-        yield f"the archive begins only with region version {SINCE}: upgrade all nodes, without hold_version"
+    if region_version(state) < features.ARCHIVE.since:
+        yield (
+            f"the archive begins only with region version {features.ARCHIVE.since}: "
+            "upgrade all nodes, without hold_version"
+        )
     elif archive is not None and not has_settings(archive, config):
         settings = f"{archive.place}, {'strict' if archive.is_strict else 'not strict'}, {archive.keep_days} days"
         yield f"this node's [archive] settings differ from the region's ({settings}): the leader's apply"

@@ -11,7 +11,8 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.schema.audit.spools import SINCE, ReportSpool, SpoolRecord, load_spool
+from keycluster.cluster import features
+from keycluster.cluster.schema.audit.spools import ReportSpool, SpoolRecord, load_spool
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRole, load_members
 from keycluster.cluster.schema.region.records import region_version
@@ -120,9 +121,9 @@ class SpoolDrain:
     async def _report(self) -> bool:
         version = region_version(self._consensus.view)
         with suppress(OSError):
-            if await self._announcements.tell() and version >= SINCE:
+            if await self._announcements.tell() and version >= features.AUDIT_DRAINS.since:
                 return await carry_out(self._consensus, self._node, ReportSpool(self._node, is_drained=True))
-        return version < SINCE
+        return version < features.AUDIT_DRAINS.since
 
     async def _cancel_without_quorum(self, scope: trio.CancelScope) -> None:
         """Cancels `scope` once no quorum is reachable, as when the whole region stops.

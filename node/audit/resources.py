@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.denials import not_shared
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.resources import is_role, owner_of
@@ -29,7 +30,6 @@ from keycluster.cluster.schema.operation import Operation, Plane
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
-from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from keycluster.node.audit.call_result import Audience, CallDetails
 
@@ -66,7 +66,7 @@ def find_resources(
     if denied and found.get(denied) is not Audience.BOTH:
         is_known = denied in named or owner_of(denied) == caller.account
         found[denied] = Audience.BOTH if is_known else Audience.OWNER
-    if region.version < Denial.since or not isinstance(error, AccessDeniedException):
+    if region.version < features.DENIAL_CAUSES.since or not isinstance(error, AccessDeniedException):
         details.denial = None
     elif error.denial is not None:
         details.denial = error.denial

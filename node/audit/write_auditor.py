@@ -11,6 +11,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.audit.journal import ForgetChanges, load_change
 from keycluster.cluster.schema.commands import encode_command, region_caller
 from keycluster.cluster.schema.records import Table
@@ -65,7 +66,7 @@ class WriteAuditor:
     async def look(self) -> None:
         """Reports the writes that this node has recorded. On the leader, also records overdue writes."""
         recorded, self._recorded = self._recorded, set()
-        if region_version(self._consensus.view) < ForgetChanges.since:
+        if region_version(self._consensus.view) < features.AUDIT_JOURNAL.since:
             return
         sizes, now = await self._find(), trio.current_time()
         self._seen_at = {event: self._seen_at.get(event, now) for event in sizes}

@@ -11,12 +11,13 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Generations, GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.backups import INDEX_SINCE, SetRecoveryKey, load_recovery_key
+from keycluster.cluster.schema.region.backups import SetRecoveryKey, load_recovery_key
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.rotation import load_generations
@@ -104,7 +105,7 @@ class BackupProducer:
                 key,
                 region=self._region,
                 region_id=region.region_id if with_region_id and region is not None else "",
-                era=clock.era if with_era and clock is not None and version >= INDEX_SINCE else None,
+                era=clock.era if with_era and clock is not None and version >= features.BACKUP_INDEX.since else None,
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=snapshot,

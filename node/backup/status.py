@@ -1,8 +1,8 @@
 """Reports whether the region could be restored: its recovery key and its newest verified backup."""
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.backups import (
-    RecordBackup,
     load_current_backup,
     load_recovery_key,
     recovery_key_id,
@@ -21,7 +21,7 @@ def backup_status(
     return BackupStatus(
         recovery_key=key_id,
         recovery_key_created=None if key is None else key.created / SECOND,
-        records_backups=region_version(state) >= RecordBackup.since,
+        records_backups=region_version(state) >= features.BACKUP_RECORDS.since,
         last_backup=None if last is None else last.taken / SECOND,
         archive=archive,
         exposure=exposure,

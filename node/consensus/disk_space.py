@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
@@ -53,7 +54,7 @@ class DiskSpaceMonitor:
         while True:
             left = RoomLeft(await self._work.measure())
             self.be_told(self._node, left)
-            if self._region_version() >= RoomLeft.since:
+            if self._region_version() >= features.DISK_SPACE_REPORTS.since:
                 for peer in self._connected():
                     self._send(peer, left)
             await trio.sleep_until(next_look(MEASURE_EVERY_S))
@@ -67,7 +68,7 @@ class DiskSpaceMonitor:
     def may_grow(self) -> bool:
         """Whether a majority of the voters has enough free space. A voter that hasn't reported its free space counts as
         having enough."""
-        if not self._full or self._region_version() < RoomLeft.since:
+        if not self._full or self._region_version() < features.DISK_SPACE_REPORTS.since:
             return True
         membership = self._membership()
         return membership.has_quorum([node for node in membership.all_voters if node not in self._full])

@@ -27,6 +27,7 @@ from typing import Protocol
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.failures import describe_bug
 from keycluster.cluster.group_commit import LogWrite, merge_writes
@@ -43,7 +44,6 @@ from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId
-from keycluster.cluster.versions import FIRST
 from keycluster.node.actors import Mailbox
 from keycluster.node.consensus.idle_ticker import IdleTicker
 from keycluster.node.consensus.scrubber import Scrubber
@@ -383,7 +383,7 @@ class RaftDriver:
 
     def _rise_to(self, version: int) -> None:
         self._need_version(version)
-        if version > FIRST:
+        if version >= features.LOG_OWNER.since:
             self._stores.log.bind(self.replica.core.node)
 
     async def _tidy_loop(self) -> None:

@@ -24,11 +24,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.policies import fold
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.iam import issuers
 from keycluster.cluster.schema.iam.credentials import WebIdentity
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE, NAME_CHARACTERS_MAX, NAME_PATTERN, Tags
+from keycluster.cluster.schema.iam.identities import NAME_CHARACTERS_MAX, NAME_PATTERN, Tags
 from keycluster.cluster.schema.iam.issuers import (
     TOKEN_SKEW_S,
     IssuerKey,
@@ -107,10 +108,11 @@ def verify_for_account(token: str, state: StateReader, account: AccountId, now: 
         return issuer and replace(issuer, audiences=accepted_audiences(state, account, issuer) or ())
 
     verified, version = verify_token(token, find_issuer, now), region_version(state)
-    if version < issuers.DISCOVERY_SINCE:  # Its commands lack the audience, and its accounts have no providers to hide.
+    if version < features.IDENTITY_PROVIDERS.since:
+        # This version's commands lack the audience, and its accounts have no providers to hide.
         check_token_accepted(state, account, verified.identity)
         return VerifiedToken(verified.identity.for_session(), verified.expires, session_name=verified.session_name)
-    if version < BY_ID_SINCE:
+    if version < features.RETRY_CREDENTIALS.since:
         return verified
     digest = sha256(token.strip().encode()).hexdigest()
     return replace_field(verified, identity=replace(verified.identity, digest=digest))

@@ -13,8 +13,9 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.key_stores.hsm_clusters import ANCHOR_CHANGES_SINCE, UpdateHsmMembers
+from keycluster.cluster.schema.key_stores.hsm_clusters import UpdateHsmMembers
 from keycluster.cluster.schema.key_stores.records import (
     HSMS_MAX,
     ConnectionErrorCode,
@@ -107,7 +108,7 @@ class KeyStoreMonitor:
     async def poll(self) -> None:
         """Checks each connected store once. Does nothing on a follower."""
         consensus, before, self._watched = self._consensus, self._watched, {}
-        if consensus.leader != self._node or region_version(consensus.view) < UpdateHsmMembers.since:
+        if consensus.leader != self._node or region_version(consensus.view) < features.HSM_MONITORING.since:
             return
         hsms = self._hsms()
         async with trio.open_nursery() as nursery:  # Concurrently, because one store's HSMs may hang.
@@ -162,7 +163,7 @@ class KeyStoreMonitor:
             members, removed = member_changes(cluster, response.records)
             if members or removed:
                 await self._propose(UpdateHsmMembers(store.store_id, members, removed))
-        elif region_version(self._consensus.view) >= ANCHOR_CHANGES_SINCE and succeeds(
+        elif region_version(self._consensus.view) >= features.TRUST_ANCHOR_CHANGES.since and succeeds(
             response.next_ca, cluster.trust_anchor
         ):
             await self._propose(UpdateHsmMembers(store.store_id, (), (), cluster.trust_anchor, response.next_ca.ca))

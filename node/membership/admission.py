@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import Entropy, WrapError
@@ -52,7 +53,6 @@ from keycluster.node.identity.pki import (
 )
 from keycluster.node.membership.join_messages import (
     MALFORMED_TEXT,
-    PREVIEW_SINCE,
     VERSION,
     Admission,
     JoinMalformed,
@@ -117,7 +117,7 @@ class Admitter:
             raise DependencyTimeoutException("This node doesn't know the region's time yet: try another node")
         view = self.consensus.view
         # Before that version, a preview is as malformed as it is for an older release.
-        if region_version(view) >= PREVIEW_SINCE and (request := read_preview_request(question)):
+        if region_version(view) >= features.JOIN_PREVIEW.since and (request := read_preview_request(question)):
             return self._preview(question, request, view=view, now=now)
         seen = view.applied_index
         prepared = prepare_admission(
@@ -200,7 +200,7 @@ def prepare_admission(
         raise ConflictException(f"A node {request.node} is or was a member: an id is never given again")
     admitted = _new_member(request, view=view, keyring=keyring, entropy=entropy, now=now)
     admission = _admission(admitted, request, view, secrets, entropy)
-    reads = FIRST if version == FIRST else request.version  # The field was added in version 2.
+    reads = FIRST if version < features.VERSION_ENTRIES.since else request.version
     return _prepare(AdmitMember(request.token_id, admitted, reads), admission, question, secret, secrets)
 
 

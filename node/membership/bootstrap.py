@@ -8,6 +8,7 @@ first start, like any other entries.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, Keyring
 from keycluster.cluster.environment import Entropy, Environment
 from keycluster.cluster.raft.messages import (
@@ -19,7 +20,6 @@ from keycluster.cluster.raft.messages import (
     encode_version,
 )
 from keycluster.cluster.schema.commands import Caller, CommandBody, encode_command, region_caller, stamp
-from keycluster.cluster.schema.region.backups import SetRecoveryKey
 from keycluster.cluster.schema.region.founding import FoundRegion
 from keycluster.cluster.schema.region.members import MemberRole, NewMember
 from keycluster.cluster.store.log import LogStore
@@ -85,7 +85,7 @@ def found_region(
     check_access_key(account, access_key)
     version = max(version or config.hold_version or KNOWN.newest, version_min)
     if recovery is not None:
-        version = max(version, SetRecoveryKey.since)
+        version = max(version, features.RESTORES.since)
     with new_data_folder(config.data, environment.disk, keep_pending=False):
         seal = new_seal(config, disk=environment.disk, entropy=environment.entropy)
         now = environment.clock.wall()
@@ -209,7 +209,7 @@ def _create_stores(
         command(founding, region_caller(config.node)),
         (EntryKind.MEMBERSHIP, encode_membership_entry(Membership(voters=(config.node,)))),
     ]
-    if version > FIRST:
+    if version >= features.VERSION_ENTRIES.since:
         first.append((EntryKind.VERSION, encode_version(version)))
     new = founding.access_key
     operator = Caller(new.account, new.principal, new.access_key_id, credential_version=1, source=config.node)

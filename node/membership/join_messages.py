@@ -37,7 +37,6 @@ VERSION = 1
 """Format version of an `Admission`. The version in a request has a different meaning: see `JoinRequest`."""
 MALFORMED_TEXT = "The join is malformed"
 """Prefix of the error for a request that a node can't decode. The joiner then retries in an older release's format."""
-PREVIEW_SINCE = 4
 VERSION_MAX = 2**32 - 1  # The largest version that the log can store.
 NONCE_BYTES = 32
 PROOF_BYTES = 32

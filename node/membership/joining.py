@@ -22,6 +22,7 @@ import msgspec
 import trio
 from msgspec import Struct
 
+from keycluster.cluster import features
 from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import ByteStream, DialError, Entropy, Environment, WrapKeyPair
 from keycluster.cluster.store.log import LogStore
@@ -275,7 +276,7 @@ async def _ask_as(
 ) -> NodeSecrets:
     async with _connection(address, environment) as (stream, server):
         entropy = environment.entropy
-        fresh = entropy.new_wrap_key_pair(hybrid=True) if version > FIRST else None
+        fresh = entropy.new_wrap_key_pair(hybrid=True) if version >= features.HYBRID_WRAPS.since else None
         request = new_request(
             config, token, keys, entropy=entropy, version=version, answer_key=fresh.public if fresh else b""
         )

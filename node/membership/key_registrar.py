@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberState, RegisterHybridKey, load_member
 from keycluster.cluster.schema.region.records import load_region, region_version
@@ -63,7 +64,7 @@ class KeyRegistrar:
         """Registers the key if the node's row doesn't have it."""
         view = self._consensus.view
         row = load_member(view, self._node)
-        if region_version(view) < RegisterHybridKey.since or row is None or row.state is MemberState.REMOVED:
+        if region_version(view) < features.HYBRID_WRAPS.since or row is None or row.state is MemberState.REMOVED:
             return
         if self._is_registered():
             return

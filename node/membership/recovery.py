@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import DialError, Environment
 from keycluster.cluster.failures import describe_bug
 from keycluster.cluster.invariant import InvariantBroken
@@ -137,7 +138,7 @@ async def go_on_alone(config: NodeConfig, stores: Stores, sealed_file: SealedFil
 def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime) -> None:
     log, end = stores.log, _end_of(stores)
     term = Term(log.hard_state.term + 1)
-    version = max(end.version, RecoverRegion.since)
+    version = max(end.version, features.MAJORITY_RECOVERY.since)
     command = encode_command(RecoverRegion(node), region_caller(node))
     content = [
         (EntryKind.LEADER, node.encode()),

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.raft.messages import (
@@ -43,7 +44,6 @@ from keycluster.node.seals.sealing import Seal, write_secrets
 from keycluster.node.seals.source import new_seal
 
 SCANNED: Final = 1_000
-BACKUP_TIME_SINCE: Final = 3
 
 
 class RestoreFailed(Exception):
@@ -109,7 +109,7 @@ def restore_region(
                 access_key=seal_access_key(
                     access_key, account=account, operator=True, keyring=keyring, entropy=entropy
                 ),
-                backup_time=last_change if region.version >= BACKUP_TIME_SINCE else ClusterTime(0),
+                backup_time=last_change if region.version >= features.BACKUP_TIME.since else ClusterTime(0),
                 from_archive=backup.from_archive,
             )
             payload = stamp(

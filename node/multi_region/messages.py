@@ -7,10 +7,9 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from keycluster.cluster import versions
+from keycluster.cluster import features, versions
 from keycluster.cluster.schema.command_parts import Part
 from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal, load_key
-from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import LinkPeer, LinkRecord
 from keycluster.cluster.schema.multi_region.records import bound_ids, is_restoring, material_ids, related_keys
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport, SharedMaterial
@@ -184,7 +183,7 @@ def command_for(
     body = ReceiveKeyReport(
         region, message.account, message.key_id, message.report, materials, lacks_more, message.refusal, acknowledges
     )
-    if region_version(state) >= roster.SINCE:
+    if region_version(state) >= features.ROSTERS.since:
         return replace(body, region_id=peer.region_id, incarnation=peer.incarnation)
     if (report := message.report) is None:
         return body

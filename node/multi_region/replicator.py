@@ -9,11 +9,11 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.keys.records import load_key
-from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import (
     is_restoring,
@@ -74,7 +74,7 @@ class KeyReplicator:
 
     async def _keep_comparing(self, channel: LinkChannel) -> None:
         """Compares immediately, because the link or its peer may have changed, and then periodically."""
-        while region_version(self._consensus.view) < roster.SINCE:  # noqa: ASYNC110
+        while region_version(self._consensus.view) < features.REPLICA_COMPARISON.since:  # noqa: ASYNC110
             await trio.sleep(COMPARE_RETRY_S)
         backoff = Backoff(first_s=COMPARE_RETRY_S, longest_s=COMPARE_EVERY_S)
         while True:

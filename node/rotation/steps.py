@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, Keyring
 from keycluster.cluster.crypto.token import (
     NONCE_BYTES,
@@ -18,7 +19,6 @@ from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import (
     GENERATIONS_MAX,
-    SINCE,
     ActivateAuthorities,
     ActivateDomainKey,
     NewAuthority,
@@ -51,7 +51,7 @@ def next_command(state: StateReader, *, now: ClusterTime, keyring: Keyring, entr
 
     Raises `TokenInvalid` or KmsError if a sealed secret can't be decrypted.
     """
-    if region_version(state) < SINCE or lacking(keyring, state):
+    if region_version(state) < features.DOMAIN_KEY_ROTATION.since or lacking(keyring, state):
         return None
     rotation, generations = load_rotation(state), load_generations(state)
     active = generations[-1]

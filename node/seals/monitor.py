@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.wire.admin import SealStatus
 from keycluster.node.config import ConfigError, NodeConfig, read_toml
@@ -31,8 +32,6 @@ from keycluster.node.seals.volatile import is_volatile, volatile_file
 TEST_EVERY_S: Final = 600.0
 RETEST_EVERY_S: Final = 60.0
 """The interval while a seal fails, so that a brief fault clears before its alert fires."""
-MOVED_ALIASES_SINCE: Final = 4
-"""Releases that don't know this region version decrypt with the key that a seal's alias names now."""
 
 log = structlog.get_logger(__name__)
 
@@ -77,7 +76,9 @@ class SealMonitor:
         self.lock = trio.Lock()
         """Held during a round of tests and during a change of seals."""
         self._seals = config.seal
-        self._may_go_back = isinstance(config, NodeConfig) and 0 < (config.hold_version or 0) < MOVED_ALIASES_SINCE
+        self._may_go_back = (
+            isinstance(config, NodeConfig) and 0 < (config.hold_version or 0) < features.MOVED_SEAL_ALIASES.since
+        )
         pending = (_status(seal, SealState.UNTESTED, "its first test is running") for seal in config.seal.each)
         self.health = SealHealth(tuple(pending), self._problems())
         self._threads: dict[str, trio.CapacityLimiter] = defaultdict(lambda: trio.CapacityLimiter(1))

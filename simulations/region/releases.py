@@ -18,10 +18,10 @@ from types import ModuleType
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome, decode_command, encode_command
 from keycluster.cluster.schema.region.members import AdmitMember
-from keycluster.cluster.state_machine.region.members import WITHOUT_WRAPS
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.versions import FIRST, KNOWN, Versions
 from keycluster.node.consensus.proposals import Proposals
@@ -68,8 +68,8 @@ def _release_in(folder: str) -> Release:
 
 
 def admit_as_before(release: Release, proposals: Proposals) -> None:
-    """Emulates releases before `WITHOUT_WRAPS`, in which admitting a member logged the domain keys wrapped for it."""
-    if release.versions.newest >= WITHOUT_WRAPS:
+    """Emulates releases before `features.HYBRID_WRAPS`, which logged the domain keys wrapped for a new member."""
+    if release.versions.newest >= features.HYBRID_WRAPS.since:
         return
     propose = proposals.propose
 

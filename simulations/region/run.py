@@ -18,11 +18,10 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.cluster_time import CORRECTED_SINCE
+from keycluster.cluster.features import ACCOUNT_QUOTAS, TIME_CORRECTION
 from keycluster.cluster.marks import all_marks, forget_hits
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
-from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
@@ -236,7 +235,7 @@ async def _set_quota(region: SimRegion, account: AccountId, *, keys_max: int) ->
     def counts() -> bool:
         view = region.view()
         record = None if view is None else load_region(view)
-        return record is not None and record.version >= QUOTAS_SINCE and record.counted == ALL_COUNTED
+        return record is not None and record.version >= ACCOUNT_QUOTAS.since and record.counted == ALL_COUNTED
 
     with trio.move_on_after(COUNTS_S_MAX):
         await region.until(counts)
@@ -338,7 +337,7 @@ class _Run:
         if not _is_dead(region) and await demand_recovery(region, work, random.Random(f"recovery/{seed}")):
             await self._look_last(region, work)
         clocks = random.Random(f"clocks/{seed}")
-        if not _is_dead(region) and region.version() >= CORRECTED_SINCE and clocks.random() < wrong_clocks.CHANCE:
+        if not _is_dead(region) and region.version() >= TIME_CORRECTION.since and clocks.random() < wrong_clocks.CHANCE:
             await wrong_clocks.demand_true_time(region, work, clocks)
 
     async def _trouble_others(self, region: SimRegion, tenant: TenantCluster | None) -> None:

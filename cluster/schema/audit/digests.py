@@ -2,6 +2,7 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.declaration import read, size_only, unaudited_internal
 from keycluster.cluster.schema.operation import Scope, operator_operation
@@ -80,7 +81,7 @@ class AnnouncedFile(Part, frozen=True):
 class AnnounceFiles(Body, frozen=True, tag=80):
     """Internal: queues delivered audit files for inclusion in the next digests."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.AUDIT_DIGESTS.since
 
     files: tuple[AnnouncedFile, ...]
 
@@ -88,7 +89,7 @@ class AnnounceFiles(Body, frozen=True, tag=80):
 class CreateDigestKey(Body, frozen=True, tag=81):
     """Internal: stores the key pair that signs audit digests. Only the first such command has any effect."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.AUDIT_DIGESTS.since
 
     public_key: bytes
     private_key_sealed: bytes
@@ -103,7 +104,7 @@ class BeginDigest(Body, frozen=True, tag=82):
     If it replaces an unfinished digest that can't be uploaded, `instead_of` is that digest's end time, and otherwise 0.
     """
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.AUDIT_DIGESTS.since
 
     account: AccountId
     bucket: str
@@ -114,7 +115,7 @@ class BeginDigest(Body, frozen=True, tag=82):
 class EndDigest(Body, frozen=True, tag=83):
     """Internal: reports that an audit digest started by `BeginDigest`, identified by its end time, is uploaded."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.AUDIT_DIGESTS.since
 
     account: AccountId
     end: ClusterTime

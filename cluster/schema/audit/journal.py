@@ -2,6 +2,7 @@
 
 from typing import Annotated, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import size_only, unaudited_internal
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
@@ -33,7 +34,7 @@ def load_change(state: StateReader, event_id: bytes) -> ChangeRecord | None:
 class ForgetChanges(Body, frozen=True, tag=36):
     """Internal: deletes the journal rows of the writes in `events`, whose audit records are now on a node's disk."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.AUDIT_JOURNAL.since
 
     events: tuple[bytes, ...]
 

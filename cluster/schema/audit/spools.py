@@ -4,14 +4,13 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import read, size_only, unaudited_internal
 from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import SCAN_ROWS, Record, StateReader, Table, decode_record, load
 from keycluster.cluster.schema.region.members import member_row
 from keycluster.cluster.types import ClusterTime, NodeId
-
-SINCE: Final = 3
 
 
 class SpoolRecord(Record, frozen=True):
@@ -37,7 +36,7 @@ class IncidentRecord(Record, frozen=True):
 class RequestDrain(Body, frozen=True, tag=85):
     """The leader asks a node to stop serving and drain its spool, as the last step before its removal."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.AUDIT_DRAINS.since
 
     node: NodeId
     must_drain: bool = True  # False cancels the request, because the removal has to wait after all.
@@ -46,7 +45,7 @@ class RequestDrain(Body, frozen=True, tag=85):
 class ReportSpool(Body, frozen=True, tag=86):
     """A node reports that its spool is drained, or that it serves again."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.AUDIT_DRAINS.since
 
     node: NodeId
     is_drained: bool
@@ -55,7 +54,7 @@ class ReportSpool(Body, frozen=True, tag=86):
 class ForgetIncident(Body, frozen=True, tag=87):
     """Deletes an incident's row, once its audit record is in the trail."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.AUDIT_DRAINS.since
 
     incident: IncidentRecord
 

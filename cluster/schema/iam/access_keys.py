@@ -2,22 +2,22 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, Footprint, SentBy, no_details, read, write
 from keycluster.cluster.schema.iam.credentials import NewCredential
-from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation
 
 
 class CreateUserAccessKey(Body, frozen=True, tag=114):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
     credential: NewCredential
 
 
 class UpdateUserAccessKey(Body, frozen=True, tag=115):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
     access_key_id: str
@@ -25,7 +25,7 @@ class UpdateUserAccessKey(Body, frozen=True, tag=115):
 
 
 class DeleteUserAccessKey(Body, frozen=True, tag=116):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
     access_key_id: str

@@ -2,49 +2,49 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, Footprint, SentBy, no_details, read, write
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation
 
 
 class AttachUserPolicy(Body, frozen=True, tag=23):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
     policy_arn: str
 
 
 class DetachUserPolicy(Body, frozen=True, tag=24):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
     policy_arn: str
 
 
 class AttachRolePolicy(Body, frozen=True, tag=25):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     policy_arn: str
 
 
 class DetachRolePolicy(Body, frozen=True, tag=26):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     policy_arn: str
 
 
 class AttachGroupPolicy(Body, frozen=True, tag=27):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     policy_arn: str
 
 
 class DetachGroupPolicy(Body, frozen=True, tag=28):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     policy_arn: str

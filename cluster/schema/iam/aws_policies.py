@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.versions import KNOWN
 
 AWS: Final = "aws"
@@ -46,7 +47,6 @@ BUILT_IN: Final = {
 }
 """The documents of the policies that allow or deny something here, by the part of their ARN after `policy/`."""
 
-REVISED_SINCE: Final = 4
 _READ_TRAIL: Final = "cloudtrail:Describe* cloudtrail:Get* cloudtrail:List* cloudtrail:LookupEvents"
 _LIST_TRAIL: Final = "cloudtrail:DescribeTrails cloudtrail:LookupEvents"
 OWN_READS: Final = (
@@ -68,7 +68,7 @@ REVISED: Final = {
         f"iam:GetLoginProfile iam:List* kms:ListKeys kms:ListResourceTags {_LIST_TRAIL}"
     ),
 }
-"""The documents that replace or extend `BUILT_IN` from `REVISED_SINCE` on."""
+"""The documents that replace or extend `BUILT_IN` from `features.REVISED_AWS_POLICIES` on."""
 ALLOWS_NOTHING: Final = _document(("Allow", "NotAction", "*"))
 
 
@@ -82,4 +82,6 @@ def aws_policy_document(arn: str, version: Callable[[], int] = lambda: KNOWN.new
     `version` is called only if it matters, because a cache must then depend on the region's row.
     """
     path = arn.partition(":policy/")[2]
-    return REVISED[path] if path in REVISED and version() >= REVISED_SINCE else BUILT_IN.get(path, ALLOWS_NOTHING)
+    if path in REVISED and version() >= features.REVISED_AWS_POLICIES.since:
+        return REVISED[path]
+    return BUILT_IN.get(path, ALLOWS_NOTHING)

@@ -2,34 +2,34 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, Footprint, SentBy, no_details, write
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation
 
 
 class PutUserPermissionsBoundary(Body, frozen=True, tag=29):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
     permissions_boundary: str
 
 
 class DeleteUserPermissionsBoundary(Body, frozen=True, tag=30):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
 
 
 class PutRolePermissionsBoundary(Body, frozen=True, tag=38):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     permissions_boundary: str
 
 
 class DeleteRolePermissionsBoundary(Body, frozen=True, tag=39):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
 

@@ -10,11 +10,11 @@ import re
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, Footprint, SentBy, no_details, read, write
 from keycluster.cluster.schema.iam.identities import PolicyRecord, UserRecord, user_row
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
 from keycluster.cluster.types import AccountId, ClusterTime
@@ -88,7 +88,7 @@ def member_ids(state: StateReader, group: GroupRecord, *, after: str = "", limit
 
 
 class CreateGroup(Body, frozen=True, tag=45):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     path: str
@@ -96,13 +96,13 @@ class CreateGroup(Body, frozen=True, tag=45):
 
 
 class DeleteGroup(Body, frozen=True, tag=46):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
 
 
 class UpdateGroup(Body, frozen=True, tag=47):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     new_group_name: str | None
@@ -111,14 +111,14 @@ class UpdateGroup(Body, frozen=True, tag=47):
 
 
 class AddUserToGroup(Body, frozen=True, tag=48):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     user: str
 
 
 class RemoveUserFromGroup(Body, frozen=True, tag=49):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     user: str

@@ -15,14 +15,11 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Annotated, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
 from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.versions import Since
-
-IDENTITIES_SINCE: Final = 2
-BY_ID_SINCE: Final = 4
-"""From this version on, stored outcomes, named grants and sessions depend on no name that can change or be reused."""
 
 USERS_MAX: Final = 5_000  # Per account.
 ROLES_MAX: Final = 5_000  # AWS allows 1,000 by default, and this many on request.
@@ -103,7 +100,8 @@ class IdentityRecord(Record, frozen=True):
 
     account: AccountId
     name: str
-    path: Annotated[str, Since(BY_ID_SINCE)] = ""  # Saves reading a user's large row for its ARN. Empty in older rows.
+    path: Annotated[str, Since(features.CURRENT_ARNS.since)] = ""
+    """Saves reading a user's large row for its ARN. Empty in older rows."""
 
 
 class IdentityCountsRecord(Record, frozen=True):

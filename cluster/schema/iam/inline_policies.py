@@ -2,15 +2,14 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, Footprint, SentBy, no_details, read, write
-from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation
 
 
 class PutUserPolicy(Body, frozen=True, tag=112):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
     policy_name: str
@@ -18,14 +17,14 @@ class PutUserPolicy(Body, frozen=True, tag=112):
 
 
 class DeleteUserPolicy(Body, frozen=True, tag=113):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
     policy_name: str
 
 
 class PutRolePolicy(Body, frozen=True, tag=120):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role: str
     policy_name: str
@@ -33,14 +32,14 @@ class PutRolePolicy(Body, frozen=True, tag=120):
 
 
 class DeleteRolePolicy(Body, frozen=True, tag=121):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role: str
     policy_name: str
 
 
 class PutGroupPolicy(Body, frozen=True, tag=50):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     policy_name: str
@@ -48,7 +47,7 @@ class PutGroupPolicy(Body, frozen=True, tag=50):
 
 
 class DeleteGroupPolicy(Body, frozen=True, tag=51):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     group: str
     policy_name: str

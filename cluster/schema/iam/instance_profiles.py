@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -25,7 +26,6 @@ from keycluster.cluster.schema.operation import iam_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
 from keycluster.cluster.types import AccountId, ClusterTime
 
-SINCE: Final = 4
 PROFILES_MAX: Final = 5_000  # Per account: one for each role.
 PROFILE_NAME_CHARACTERS_MAX: Final = 128
 PASS_ROLE: Final = "iam:PassRole"  # noqa: S105
@@ -86,7 +86,7 @@ def profiles_with(
 
 
 class CreateInstanceProfile(Body, frozen=True, tag=52):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.INSTANCE_PROFILES.since
 
     profile: str
     path: str
@@ -95,34 +95,34 @@ class CreateInstanceProfile(Body, frozen=True, tag=52):
 
 
 class DeleteInstanceProfile(Body, frozen=True, tag=53):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.INSTANCE_PROFILES.since
 
     profile: str
 
 
 class AddRoleToInstanceProfile(Body, frozen=True, tag=54):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.INSTANCE_PROFILES.since
 
     profile: str
     role: str
 
 
 class RemoveRoleFromInstanceProfile(Body, frozen=True, tag=55):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.INSTANCE_PROFILES.since
 
     profile: str
     role: str
 
 
 class TagInstanceProfile(Body, frozen=True, tag=56):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.INSTANCE_PROFILES.since
 
     profile: str
     tags: Tags
 
 
 class UntagInstanceProfile(Body, frozen=True, tag=57):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.INSTANCE_PROFILES.since
 
     profile: str
     tag_keys: tuple[str, ...]

@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -23,7 +24,6 @@ from keycluster.cluster.schema.declaration import (
     unaudited_internal,
     write,
 )
-from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, LogIndex
@@ -39,7 +39,6 @@ TOKEN_SKEW_S: Final = 300
 ISSUER_PATTERN: Final = re.compile(r"https://[a-z0-9.-]+(:[0-9]{1,5})?(/[A-Za-z0-9._~%!$&'()*+,;=:@/-]*)?", re.ASCII)
 ISSUER_CHARACTERS_MAX: Final = 255
 
-DISCOVERY_SINCE: Final = 3
 
 ALLOWED_HOSTS_MAX: Final = 10
 CA_BYTES_MAX: Final = 32_768
@@ -153,7 +152,7 @@ def fetches(state: StateReader) -> Iterator[tuple[str, FetchRecord]]:
 class RegisterIssuer(Body, frozen=True, tag=124):
     """An operator registers an issuer, or replaces the keys and audiences of a registered one."""
 
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     url: str
     audiences: tuple[str, ...]
@@ -165,7 +164,7 @@ class RegisterIssuer(Body, frozen=True, tag=124):
 class DeregisterIssuer(Body, frozen=True, tag=125):
     """An operator removes an issuer. From version 3 on, this revokes the sessions that its tokens started."""
 
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     url: str
 
@@ -173,7 +172,7 @@ class DeregisterIssuer(Body, frozen=True, tag=125):
 class RequestIssuerKeys(Body, frozen=True, tag=200):
     """Internal: a node has seen a token that none of the issuer's keys verifies, and asks the leader to fetch them."""
 
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     url: str
 
@@ -181,7 +180,7 @@ class RequestIssuerKeys(Body, frozen=True, tag=200):
 class NoteIssuerFetch(Body, frozen=True, tag=201):
     """Internal: the leader's fetch has failed, or has found the keys unchanged."""
 
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     url: str
     revision: LogIndex  # `FetchRecord.revision` when the fetch began.
@@ -191,7 +190,7 @@ class NoteIssuerFetch(Body, frozen=True, tag=201):
 class UpdateIssuerKeys(Body, frozen=True, tag=202):
     """Internal: the leader has fetched keys that differ from the stored ones."""
 
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     url: str
     revision: LogIndex  # `FetchRecord.revision` when the fetch began.

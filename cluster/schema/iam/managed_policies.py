@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
@@ -36,9 +37,6 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.requests import principal_row
 from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException
-
-MANAGED_POLICIES_SINCE: Final = 3
-"""The region version that introduced managed policies, groups, permissions boundaries and IAM's tags."""
 
 POLICIES_MAX: Final = 5_000  # Per account.
 VERSIONS_MAX: Final = 5
@@ -195,7 +193,7 @@ def managed_policies_of(
 
 
 class CreatePolicy(Body, frozen=True, tag=16):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_name: str
     path: str
@@ -206,13 +204,13 @@ class CreatePolicy(Body, frozen=True, tag=16):
 
 
 class DeletePolicy(Body, frozen=True, tag=17):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_arn: str
 
 
 class CreatePolicyVersion(Body, frozen=True, tag=18):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_arn: str
     document: str
@@ -220,14 +218,14 @@ class CreatePolicyVersion(Body, frozen=True, tag=18):
 
 
 class DeletePolicyVersion(Body, frozen=True, tag=19):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_arn: str
     version_id: str
 
 
 class SetDefaultPolicyVersion(Body, frozen=True, tag=20):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_arn: str
     version_id: str

@@ -3,6 +3,7 @@
 import re
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -16,7 +17,7 @@ from keycluster.cluster.schema.declaration import (
     write,
 )
 from keycluster.cluster.schema.iam.identities import Tags
-from keycluster.cluster.schema.iam.issuers import DISCOVERY_SINCE, ISSUERS_MAX, IssuerRecord
+from keycluster.cluster.schema.iam.issuers import ISSUERS_MAX, IssuerRecord
 from keycluster.cluster.schema.operation import iam_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, ClusterTime
@@ -73,7 +74,7 @@ def accepted_audiences(state: StateReader, account: AccountId, issuer: IssuerRec
 
 
 class CreateProvider(Body, frozen=True, tag=203):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     url: str
     client_id_list: tuple[str, ...]
@@ -82,41 +83,41 @@ class CreateProvider(Body, frozen=True, tag=203):
 
 
 class DeleteProvider(Body, frozen=True, tag=204):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     provider: str  # The provider's ARN, as in the commands below.
 
 
 class AddProviderClientId(Body, frozen=True, tag=205):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     provider: str
     client_id: str
 
 
 class RemoveProviderClientId(Body, frozen=True, tag=206):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     provider: str
     client_id: str
 
 
 class UpdateProviderThumbprints(Body, frozen=True, tag=207):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     provider: str
     thumbprint_list: tuple[str, ...]
 
 
 class TagProvider(Body, frozen=True, tag=208):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     provider: str
     tags: Tags
 
 
 class UntagProvider(Body, frozen=True, tag=209):
-    since: ClassVar[int] = DISCOVERY_SINCE
+    since: ClassVar[int] = features.IDENTITY_PROVIDERS.since
 
     provider: str
     tag_keys: tuple[str, ...]

@@ -7,13 +7,13 @@ tags 143 and 144.
 import re
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, SentBy, no_details, read, size_only, write
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
 from keycluster.cluster.types import AccountId, ClusterTime
 
-SINCE: Final = 3
 ID_PATTERN: Final = re.compile(r"o-[a-z0-9]{1,32}")
 PATH_PATTERN: Final = re.compile(r"(r-[a-z0-9]{1,32}(/ou-[a-z0-9-]{1,65}){0,5})?")
 """The root's id and up to five nested organisational units, which is AWS's limit. It may be empty."""
@@ -35,7 +35,7 @@ class MembershipRecord(Record, frozen=True):
 class AddAccountToOrganisation(Body, frozen=True, tag=143):
     """An operator adds an account to an organisation, or moves it to another unit of the same one."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ORGANISATIONS.since
 
     account: AccountId
     organisation_id: str
@@ -45,7 +45,7 @@ class AddAccountToOrganisation(Body, frozen=True, tag=143):
 class RemoveAccountFromOrganisation(Body, frozen=True, tag=144):
     """An operator removes an account from its organisation."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ORGANISATIONS.since
 
     account: AccountId
 

@@ -2,6 +2,7 @@
 
 from typing import Annotated, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -13,14 +14,13 @@ from keycluster.cluster.schema.declaration import (
     recorded_tags,
     write,
 )
-from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE, Tags
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
+from keycluster.cluster.schema.iam.identities import Tags
 from keycluster.cluster.schema.operation import iam_operation
 from keycluster.cluster.versions import Since
 
 
 class CreateRole(Body, frozen=True, tag=117):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role: str
     path: str
@@ -33,20 +33,20 @@ class CreateRole(Body, frozen=True, tag=117):
 
 
 class DeleteRole(Body, frozen=True, tag=118):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role: str
 
 
 class UpdateAssumeRolePolicy(Body, frozen=True, tag=119):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role: str
     document: str
 
 
 class UpdateRole(Body, frozen=True, tag=43):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     description: str | None
@@ -54,7 +54,7 @@ class UpdateRole(Body, frozen=True, tag=43):
 
 
 class UpdateRoleDescription(Body, frozen=True, tag=44):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     description: str

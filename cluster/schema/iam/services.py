@@ -16,8 +16,8 @@ import json
 import re
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.policies import LINKED_PATH, NamedIdentity
-from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -36,7 +36,6 @@ from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 
-SINCE: Final = 2
 NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9]{1,31}", re.ASCII)
 """Service names have no punctuation, because the linked role's name and the service principal are derived from them."""
 SERVICES_MAX: Final = 1_000
@@ -152,7 +151,9 @@ def is_aws_linked_role(state: StateReader, named: NamedIdentity) -> bool:
     It matches nobody. The role of a registered service must exist, since a Deny for it would otherwise never apply.
     """
     path = named.path or ""
-    if not (named.is_role and path.startswith(LINKED_PATH) and region_version(state) >= EXTENDED_SINCE):
+    if not (
+        named.is_role and path.startswith(LINKED_PATH) and region_version(state) >= features.EXTENDED_POLICIES.since
+    ):
         return False
     name = name_in(path.removeprefix(LINKED_PATH).removesuffix("/"))
     return not (name and named.name == linked_role(name) and load_service(state, name) is not None)
@@ -167,7 +168,7 @@ def service_of(state: StateReader, account: AccountId) -> str:
 class RegisterService(Body, frozen=True, tag=150):
     """An operator registers a service, together with the account that it owns."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.SERVICES.since
 
     name: str
     account: AccountId
@@ -176,7 +177,7 @@ class RegisterService(Body, frozen=True, tag=150):
 class CreateServiceLinkedRole(Body, frozen=True, tag=151):
     """Grants a service access to an account. The key is used only if the account has no managed key for it yet."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.SERVICES.since
 
     service: str  # The service principal.
     description: str
@@ -188,7 +189,7 @@ class CreateServiceLinkedRole(Body, frozen=True, tag=151):
 class DeleteServiceLinkedRole(Body, frozen=True, tag=152):
     """Revokes a service's access to an account, and all of its sessions there."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.SERVICES.since
 
     role: str
 

@@ -8,6 +8,7 @@ invalid from then on, however many there are. Their rows are deleted later, in b
 from hashlib import sha256
 from typing import Annotated, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -21,16 +22,11 @@ from keycluster.cluster.schema.declaration import (
     write,
 )
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, NewCredential, WebIdentity
-from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation, native_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 from keycluster.cluster.schema.region.clock import load_correction
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
-
-SINCE: Final = 3
-TOKENS_INDEXED_SINCE: Final = 4
-"""From this version on, credentials from GetSessionToken are listed, can be revoked, and have their own quota."""
 
 ROLE_SESSIONS_MAX: Final = 25_000
 """The limit on sessions per role: half of the account's limit."""
@@ -172,7 +168,7 @@ def is_revoked(state: StateReader, access_key: AccessKeyRecord) -> bool:
 
 
 class AssumeRole(Body, frozen=True, tag=122):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role_arn: str
     session: str
@@ -190,7 +186,7 @@ class AssumeRole(Body, frozen=True, tag=122):
 class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
     """Starts a session for a token that the proposer has verified. The caller has no access key."""
 
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     role_arn: str
     session: str
@@ -207,14 +203,14 @@ class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
 class RevokeRoleSessions(Body, frozen=True, tag=126):
     """Revokes one session, or all current sessions of a role. Exactly one of the fields is set."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.SESSION_REVOCATION.since
 
     role: str
     access_key_id: str
 
 
 class GetSessionToken(Body, frozen=True, tag=127):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.SESSION_TOKENS.since
 
     seconds: int
     credential: NewCredential

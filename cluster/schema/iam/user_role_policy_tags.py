@@ -2,6 +2,7 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -14,47 +15,46 @@ from keycluster.cluster.schema.declaration import (
     write,
 )
 from keycluster.cluster.schema.iam.identities import Tags
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation
 
 
 class TagPolicy(Body, frozen=True, tag=21):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_arn: str
     tags: Tags
 
 
 class UntagPolicy(Body, frozen=True, tag=22):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     policy_arn: str
     tag_keys: tuple[str, ...]
 
 
 class TagUser(Body, frozen=True, tag=31):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
     tags: Tags
 
 
 class UntagUser(Body, frozen=True, tag=37):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
     tag_keys: tuple[str, ...]
 
 
 class TagRole(Body, frozen=True, tag=40):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     tags: Tags
 
 
 class UntagRole(Body, frozen=True, tag=41):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     role: str
     tag_keys: tuple[str, ...]

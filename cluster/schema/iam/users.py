@@ -2,6 +2,7 @@
 
 from typing import Annotated, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -13,14 +14,13 @@ from keycluster.cluster.schema.declaration import (
     recorded_tags,
     write,
 )
-from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE, Tags
-from keycluster.cluster.schema.iam.managed_policies import MANAGED_POLICIES_SINCE
+from keycluster.cluster.schema.iam.identities import Tags
 from keycluster.cluster.schema.operation import iam_operation
 from keycluster.cluster.versions import Since
 
 
 class CreateUser(Body, frozen=True, tag=110):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
     path: str
@@ -30,13 +30,13 @@ class CreateUser(Body, frozen=True, tag=110):
 
 
 class DeleteUser(Body, frozen=True, tag=111):
-    since: ClassVar[int] = IDENTITIES_SINCE
+    since: ClassVar[int] = features.IDENTITIES.since
 
     user: str
 
 
 class UpdateUser(Body, frozen=True, tag=42):
-    since: ClassVar[int] = MANAGED_POLICIES_SINCE
+    since: ClassVar[int] = features.MANAGED_POLICIES.since
 
     user: str
     new_user_name: str | None

@@ -2,6 +2,7 @@
 
 from typing import Annotated, Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -13,13 +14,11 @@ from keycluster.cluster.schema.declaration import (
     unaudited_internal,
     write,
 )
-from keycluster.cluster.schema.key_stores.records import SINCE, HsmRecord
+from keycluster.cluster.schema.key_stores.records import HsmRecord
 from keycluster.cluster.schema.key_stores.stores import STORE_ADVICE
 from keycluster.cluster.schema.operation import native_operation
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import Since
-
-ANCHOR_CHANGES_SINCE: Final = 4
 
 
 class RegisterHsmCluster(Body, frozen=True, tag=90):
@@ -29,7 +28,7 @@ class RegisterHsmCluster(Body, frozen=True, tag=90):
     `public_key`.
     """
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     cluster_id: str
     trust_anchor: bytes
@@ -37,7 +36,7 @@ class RegisterHsmCluster(Body, frozen=True, tag=90):
     public_key: bytes
     private_key_sealed: bytes
     certificate: bytes
-    previous_anchor: Annotated[bytes, Since(ANCHOR_CHANGES_SINCE)] = b""
+    previous_anchor: Annotated[bytes, Since(features.TRUST_ANCHOR_CHANGES.since)] = b""
     """The registered trust anchor, if the handler has verified that `trust_anchor` may replace it."""
 
     def __repr__(self) -> str:
@@ -45,7 +44,7 @@ class RegisterHsmCluster(Body, frozen=True, tag=90):
 
 
 class DeregisterHsmCluster(Body, frozen=True, tag=91):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     cluster_id: str
 
@@ -57,13 +56,13 @@ class UpdateHsmMembers(Body, frozen=True, tag=100):
     against the cluster's trust anchor.
     """
 
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = features.HSM_MONITORING.since
 
     custom_key_store_id: str
     members: tuple[HsmRecord, ...]
     removed: tuple[NodeId, ...]
-    previous_anchor: Annotated[bytes, Since(ANCHOR_CHANGES_SINCE)] = b""
-    trust_anchor: Annotated[bytes, Since(ANCHOR_CHANGES_SINCE)] = b""
+    previous_anchor: Annotated[bytes, Since(features.TRUST_ANCHOR_CHANGES.since)] = b""
+    trust_anchor: Annotated[bytes, Since(features.TRUST_ANCHOR_CHANGES.since)] = b""
     """The CA that `previous_anchor` has certified as its successor, or empty."""
 
 

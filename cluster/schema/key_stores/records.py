@@ -20,7 +20,6 @@ from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
 from keycluster.cluster.versions import Since
 
-SINCE: Final = 2
 AWS_CLOUDHSM: Final = "AWS_CLOUDHSM"
 """The origin of keys in a custom key store, and the type of such a store."""
 KEY_STORES_MAX: Final = 10

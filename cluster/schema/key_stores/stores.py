@@ -2,6 +2,7 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -14,7 +15,7 @@ from keycluster.cluster.schema.declaration import (
     unaudited_internal,
     write,
 )
-from keycluster.cluster.schema.key_stores.records import SINCE, ConnectionErrorCode
+from keycluster.cluster.schema.key_stores.records import ConnectionErrorCode
 from keycluster.cluster.schema.operation import kms_operation
 from keycluster.cluster.wire.errors import KMSInternalException
 
@@ -22,7 +23,7 @@ STORE_ADVICE: Final = "the custom key store is disconnected: its owner must repe
 
 
 class CreateCustomKeyStore(Body, frozen=True, tag=92):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
     name: str
@@ -37,7 +38,7 @@ class CreateCustomKeyStore(Body, frozen=True, tag=92):
 class UpdateCustomKeyStore(Body, frozen=True, tag=93):
     """Updates a custom key store. A field that is None is left unchanged."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
     name: str | None
@@ -49,19 +50,19 @@ class UpdateCustomKeyStore(Body, frozen=True, tag=93):
 
 
 class DeleteCustomKeyStore(Body, frozen=True, tag=94):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
 
 
 class ConnectCustomKeyStore(Body, frozen=True, tag=95):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
 
 
 class DisconnectCustomKeyStore(Body, frozen=True, tag=96):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
 
@@ -69,7 +70,7 @@ class DisconnectCustomKeyStore(Body, frozen=True, tag=96):
 class ChooseKeyStorePassword(Body, frozen=True, tag=97):
     """Internal: stores the next password of `kmsuser`, before it is sent to any HSM."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
     attempt: int
@@ -85,7 +86,7 @@ class EndConnecting(Body, frozen=True, tag=98):
     On success, the HSM user `kmsuser` has the password from `ChooseKeyStorePassword`.
     """
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
     attempt: int
@@ -95,7 +96,7 @@ class EndConnecting(Body, frozen=True, tag=98):
 class ForgetHsmKeys(Body, frozen=True, tag=99):
     """Internal: drops pending deletions, because all HSMs have deleted these keys or their store no longer exists."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.CUSTOM_KEY_STORES.since
 
     custom_key_store_id: str
     names: tuple[bytes, ...]
@@ -104,7 +105,7 @@ class ForgetHsmKeys(Body, frozen=True, tag=99):
 class NoteKeyStoreOutage(Body, frozen=True, tag=101):
     """Internal: reports why the leader can't use any HSM of a connected store. None means that the outage is over."""
 
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = features.HSM_MONITORING.since
 
     custom_key_store_id: str
     attempt: int

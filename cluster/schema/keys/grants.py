@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import fold
 from keycluster.cluster.schema.command_parts import Body
@@ -29,8 +30,6 @@ from keycluster.cluster.schema.records import Record, StateReader, Table, decode
 from keycluster.cluster.schema.requests import principal_row
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire.errors import DependencyTimeoutException
-
-SINCE: Final = 2
 
 GRANTS_MAX: Final = 50_000  # Per key.
 FORMS_MAX: Final = 100
@@ -287,7 +286,7 @@ def with_form(forms: tuple[GrantForm, ...], form: GrantForm, change: int) -> tup
 
 
 class CreateGrant(Body, frozen=True, tag=140):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.GRANTS.since
 
     key: str
     grantee_principal: str | None
@@ -318,7 +317,7 @@ def _mapping(pairs: Pairs | None) -> dict[str, str] | None:
 
 
 class RetireGrant(Body, frozen=True, tag=141):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.GRANTS.since
 
     key: str  # The key's ARN.
     grant_id: str
@@ -326,7 +325,7 @@ class RetireGrant(Body, frozen=True, tag=141):
 
 
 class RevokeGrant(Body, frozen=True, tag=142):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.GRANTS.since
 
     key: str
     grant_id: str

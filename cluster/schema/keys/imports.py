@@ -3,7 +3,7 @@
 from enum import IntEnum
 from typing import Annotated, Any, ClassVar, Final
 
-from keycluster.cluster.key_specs import SINCE
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, Body, NewBackingKey, Part
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -21,8 +21,6 @@ from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.versions import Since
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 
-SEVERAL_SINCE: Final = 3
-"""The region version from which a key can have several imported materials."""
 EXPIRES: Final = "KEY_MATERIAL_EXPIRES"
 DOES_NOT_EXPIRE: Final = "KEY_MATERIAL_DOES_NOT_EXPIRE"
 NEW_KEY_MATERIAL: Final = "NEW_KEY_MATERIAL"
@@ -36,7 +34,7 @@ def expiration_model(valid_to: ClusterTime | None) -> str:
 class GetParametersForImport(Body, frozen=True, tag=190):
     """Stores a new import token's secret. The last four fields are empty if the proposer expects a rejection."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.KEY_SPECS_AND_IMPORTS.since
 
     key: str
     wrapping_algorithm: str
@@ -71,7 +69,7 @@ class Flaw(IntEnum):
 
 
 class ImportKeyMaterial(Body, frozen=True, tag=191):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.KEY_SPECS_AND_IMPORTS.since
 
     key: str
     secret_id: bytes  # This and `token_valid_to` are the import token's unverified claims.
@@ -93,7 +91,7 @@ class ImportKeyMaterial(Body, frozen=True, tag=191):
 
 
 class DeleteImportedKeyMaterial(Body, frozen=True, tag=192):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.KEY_SPECS_AND_IMPORTS.since
 
     key: str
     key_material_id: str | None
@@ -102,16 +100,17 @@ class DeleteImportedKeyMaterial(Body, frozen=True, tag=192):
 class DeleteExpiredKeyMaterial(Body, frozen=True, tag=193):
     """Internal: erases a key's imported material after it has expired."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.KEY_SPECS_AND_IMPORTS.since
 
     key_id: KeyId
-    key_material_id: Annotated[str | None, Since(SEVERAL_SINCE)] = None  # None: the key's first material.
+    key_material_id: Annotated[str | None, Since(features.SEVERAL_IMPORTED_MATERIALS.since)] = None
+    """None: the key's first material."""
 
 
 class ForgetImportTokens(Body, frozen=True, tag=194):
     """Internal: deletes the secrets of a key's expired import tokens."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.KEY_SPECS_AND_IMPORTS.since
 
     key_id: KeyId
 

@@ -2,6 +2,7 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import read, size_only, unaudited_internal
 from keycluster.cluster.schema.keys.records import key_row
@@ -9,9 +10,6 @@ from keycluster.cluster.schema.operation import KeyStates, kms_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire.errors import DependencyTimeoutException
-
-ROLES_SINCE: Final = 4
-"""The region version from which the last use of a role is stored too, under its unique id."""
 
 
 class KeyUseRecord(Record, frozen=True):
@@ -30,7 +28,7 @@ def load_key_use(state: StateReader, key_id: KeyId) -> KeyUseRecord | None:
 class NoteKeyUses(Body, frozen=True, tag=84):
     """Internal: reports when a node last used these keys."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.KEY_LAST_USE.since
 
     uses: tuple[tuple[KeyId, KeyUseRecord], ...]
 

@@ -7,6 +7,7 @@ operation in that state.
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.key_stores.records import state_of
@@ -83,9 +84,17 @@ def check_key(
 ) -> None:
     """Raises UnsupportedOperationException, DisabledException or KMSInvalidStateException unless `operation` may act on
     `key` now."""
-    if operation.name == "RotateKeyOnDemand" and version >= 3 and not key.custom_key_store_id:
+    if (
+        operation.name == "RotateKeyOnDemand"
+        and version >= features.ROTATION_CHECKS_STATE_FIRST.since
+        and not key.custom_key_store_id
+    ):
         check_key_state(operation, state_of(state, key), arn)  # Here AWS reports the state before the spec and origin.
-    origins = (AWS_KMS,) if operation.name == "RotateKeyOnDemand" and version < 3 else _ORIGINS.get(operation.name)
+    origins = (
+        (AWS_KMS,)
+        if operation.name == "RotateKeyOnDemand" and version < features.SEVERAL_IMPORTED_MATERIALS.since
+        else _ORIGINS.get(operation.name)
+    )
     if origins is not None and key.origin not in origins:
         raise UnsupportedOperationException(f"{arn} origin is {key.origin} which is not valid for this operation.")
     if operation.name in _ROTATING and key.spec != SYMMETRIC_DEFAULT:

@@ -11,6 +11,7 @@ import re
 from enum import StrEnum
 from typing import Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -27,7 +28,6 @@ from keycluster.cluster.schema.records import Record, StateReader, Table, decode
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.cluster.wire.errors import ValidationException
 
-SINCE: Final = 3
 LINKS_MAX: Final = 64
 ACCOUNTS_MAX: Final = 1_000
 ADDRESSES_MAX: Final = 32
@@ -136,7 +136,7 @@ def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
 class OfferRegionLink(Body, frozen=True, tag=220):
     """Creates this region's side of a link, with new keys. If it exists already, it keeps its keys."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
     accounts: tuple[AccountId, ...]
@@ -150,7 +150,7 @@ class OfferRegionLink(Body, frozen=True, tag=220):
 class AcceptRegionLink(Body, frozen=True, tag=221):
     """Pins the other region's keys. The proposer has verified its offer against `fingerprint`."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
     fingerprint: str
@@ -159,7 +159,7 @@ class AcceptRegionLink(Body, frozen=True, tag=221):
 
 
 class UpdateRegionLink(Body, frozen=True, tag=222):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
     add_accounts: tuple[AccountId, ...]
@@ -168,7 +168,7 @@ class UpdateRegionLink(Body, frozen=True, tag=222):
 
 
 class RemoveRegionLink(Body, frozen=True, tag=223):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
 
@@ -176,7 +176,7 @@ class RemoveRegionLink(Body, frozen=True, tag=223):
 class ConfirmRegionLink(Body, frozen=True, tag=224):
     """Starts a new incarnation of this side, which supersedes any other copy of this region."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
 
@@ -184,7 +184,7 @@ class ConfirmRegionLink(Body, frozen=True, tag=224):
 class ActivateRegionLink(Body, frozen=True, tag=225):
     """Internal: this incarnation has caught up with the other region."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
     incarnation: int
@@ -193,7 +193,7 @@ class ActivateRegionLink(Body, frozen=True, tag=225):
 class UpdateLinkedRegion(Body, frozen=True, tag=226):
     """Internal: the other region has reported another incarnation, or other accounts or addresses."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
     peer: LinkPeer

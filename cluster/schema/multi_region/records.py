@@ -9,16 +9,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_MIN
-from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_links
 from keycluster.cluster.schema.records import EMPTY_ROW, ONLY_ROW, Record, StateReader, StateWriter, Table, load, store
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.wire.errors import KMSInvalidStateException
 
-SINCE: Final = 3
 LINEAGE_BYTES: Final = 16
 MEMBERS_MAX: Final = 65
 """The most regions that share a key: one region and all of its links."""
@@ -98,7 +97,7 @@ def is_restoring(state: StateReader, account: AccountId) -> bool:
 def may_lack_admissions(state: StateReader) -> bool:
     """Whether any key may have related keys that a restore has forgotten, so that any region can be dropped from it."""
     region = load_region(state)
-    if region is None or region.version < roster.SINCE:
+    if region is None or region.version < features.ROSTERS.since:
         return False
     return bool(region.held_before) or any(link.is_restoring for link in load_links(state))
 
@@ -106,7 +105,7 @@ def may_lack_admissions(state: StateReader) -> bool:
 def note_resumed(state: StateWriter, now: ClusterTime) -> None:
     """Records that the region serves again after a restore or recovery."""
     region = load_region(state)
-    if region is not None and region.version >= roster.SINCE:
+    if region is not None and region.version >= features.ROSTERS.since:
         store(state, Table.REGION, ONLY_ROW, replace(region, resumed_at=now))
 
 

@@ -2,6 +2,7 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -14,15 +15,13 @@ from keycluster.cluster.schema.declaration import (
     size_only,
     write,
 )
-from keycluster.cluster.schema.multi_region import roster
-from keycluster.cluster.schema.multi_region.records import SINCE
 from keycluster.cluster.schema.operation import KeyStates, Scope, kms_operation, operator_operation
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import KMSInternalException
 
 
 class ReplicateKey(Body, frozen=True, tag=233):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
     key: str
     replica_region: str
@@ -34,7 +33,7 @@ class ReplicateKey(Body, frozen=True, tag=233):
 
 
 class UpdatePrimaryRegion(Body, frozen=True, tag=234):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
     key: str
     primary_region: str
@@ -44,7 +43,7 @@ class UpdatePrimaryRegion(Body, frozen=True, tag=234):
 class PromoteReplica(Body, frozen=True, tag=235):
     """An operator makes a replica the primary, without the agreement of the current one."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
     key_id: KeyId
 
@@ -52,7 +51,7 @@ class PromoteReplica(Body, frozen=True, tag=235):
 class DropReplica(Body, frozen=True, tag=236):
     """An operator removes a region from a primary's configuration, without that region's agreement."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
     key_id: KeyId
     replica_region: str
@@ -61,7 +60,7 @@ class DropReplica(Body, frozen=True, tag=236):
 class ReadmitReplica(Body, frozen=True, tag=239):
     """An operator makes a region that still has a related key a member again."""
 
-    since: ClassVar[int] = roster.SINCE
+    since: ClassVar[int] = features.ROSTERS.since
 
     key_id: KeyId
     replica_region: str

@@ -2,10 +2,10 @@
 
 from typing import Annotated, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, audited_internal, no_details, size_only
 from keycluster.cluster.schema.keys.records import ForeignCall, KeyConfig, Refusal, ReplicaOffer, RotationType
-from keycluster.cluster.schema.multi_region.records import SINCE
 from keycluster.cluster.schema.multi_region.roster import Roster
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.versions import Since
@@ -46,7 +46,7 @@ class SharedMaterial(Part, frozen=True):
 class ReceiveKeyReport(Body, frozen=True, tag=237):
     """Internal: merges a request or a response from a linked region into a key."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
     region: str
     account: AccountId

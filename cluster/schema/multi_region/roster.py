@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.records import Record
 
-SINCE: Final = 4
 ENTRIES_MAX: Final = 256
 """The most region names that can ever have shared one key."""
 UNLINKED_ENTRIES_MAX: Final = 128

@@ -2,6 +2,7 @@
 
 from typing import Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -39,7 +40,7 @@ class DeactivateAccessKey(Body, frozen=True, tag=69):
 class RecoverAccessKey(Body, frozen=True, tag=171):
     """Internal: creates an operator's access key for someone who has a member's disk and seal."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.RESTORES.since
 
     access_key: NewAccessKey
 
@@ -47,7 +48,7 @@ class RecoverAccessKey(Body, frozen=True, tag=171):
 class CreateScopedAccessKey(Body, frozen=True, tag=164):
     """Creates an operator's access key that is limited to a scope."""
 
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = features.OPERATOR_SCOPES.since
 
     access_key: NewAccessKey
     scope: str

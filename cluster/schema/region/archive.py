@@ -2,6 +2,7 @@
 
 from typing import Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -17,7 +18,6 @@ from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 from keycluster.cluster.types import ClusterTime, KeyId, LogIndex, RunningTime
 
-SINCE: Final = 4
 _INDEX_BYTES: Final = 8
 
 
@@ -91,7 +91,7 @@ def unarchived_keys(state: StateReader, *, limit: int) -> list[tuple[LogIndex, K
 class ConfigureArchive(Body, frozen=True, tag=165):
     """Internal: starts the archive, or changes its settings. A new place or timeline begins with a snapshot."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ARCHIVE.since
 
     epoch: LogIndex  # As the proposer saw it, or 0 if the region had no archive.
     place: str
@@ -104,7 +104,7 @@ class ConfigureArchive(Body, frozen=True, tag=165):
 class RecordArchivedSnapshot(Body, frozen=True, tag=166):
     """Internal: a snapshot is in the archive."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ARCHIVE.since
 
     epoch: LogIndex
     snapshot: ArchivedSnapshot
@@ -113,7 +113,7 @@ class RecordArchivedSnapshot(Body, frozen=True, tag=166):
 class RecordArchivedSegment(Body, frozen=True, tag=167):
     """Internal: a segment is in the archive."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ARCHIVE.since
 
     segment: ArchivedSegment
 
@@ -121,13 +121,13 @@ class RecordArchivedSegment(Body, frozen=True, tag=167):
 class ReleaseKeyMaterial(Body, frozen=True, tag=168):
     """An operator lets all existing key material be used, although the archive may lack it."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ARCHIVE.since
 
 
 class StopArchive(Body, frozen=True, tag=169):
     """An operator ends the archive. Its objects stay."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.ARCHIVE.since
 
 
 def _configuration_details(body: ConfigureArchive) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from hashlib import sha256
 from typing import Annotated, Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -20,8 +21,6 @@ from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
 
 RECOVERY_KEY_ID_BYTES: Final = 8
-INDEX_SINCE: Final = 4
-"""The region version from which a backup is recorded with its log index."""
 
 
 class RecoveryKeyRecord(Record, frozen=True):
@@ -70,7 +69,7 @@ def load_current_backup(state: StateReader) -> LastBackupRecord | None:
 class SetRecoveryKey(Body, frozen=True, tag=160):
     """Sets the recovery key, to which all later backups are encrypted."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.RESTORES.since
 
     public_key: bytes
     authentication_sealed: bytes
@@ -84,7 +83,7 @@ class SetRecoveryKey(Body, frozen=True, tag=160):
 class RecordBackup(Body, frozen=True, tag=163):
     """A client has stored and verified a backup. The fields are from the backup's header."""
 
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = features.BACKUP_RECORDS.since
 
     taken: ClusterTime
     recovery_key: str

@@ -5,7 +5,7 @@ from typing import Annotated, ClassVar, Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.cluster_time import CORRECTED_SINCE
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -103,7 +103,7 @@ class ConfirmTime(Body, frozen=True, tag=70):
 class CorrectTime(Body, frozen=True, tag=238):
     """Internal: sets cluster time back, because a majority's clocks show at most `time`."""
 
-    since: ClassVar[int] = CORRECTED_SINCE
+    since: ClassVar[int] = features.TIME_CORRECTION.since
 
     time: ClusterTime
 

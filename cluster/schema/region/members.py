@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -144,7 +145,7 @@ class IssueJoinToken(Body, frozen=True, tag=65):
 class RevokeJoinToken(Body, frozen=True, tag=74):
     """Deletes a join token that no node has used."""
 
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = features.JOIN_TOKEN_REVOCATION.since
 
     token_id: bytes
 
@@ -174,7 +175,7 @@ class UpdateMemberAddresses(Body, frozen=True, tag=71):
 class RegisterHybridKey(Body, frozen=True, tag=73):
     """Internal: announces the public key to which future domain keys are wrapped for a member."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.HYBRID_WRAPS.since
 
     node: NodeId
     public_key: bytes
@@ -185,7 +186,7 @@ class RegisterHybridKey(Body, frozen=True, tag=73):
 class RecoverRegion(Body, frozen=True, tag=170):
     """Internal: an operator has told this member to continue alone, because most voters are permanently lost."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.MAJORITY_RECOVERY.since
 
     node: NodeId
 

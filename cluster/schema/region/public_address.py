@@ -4,12 +4,12 @@ import re
 from ipaddress import ip_address
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, SentBy, no_details, size_only, write
 from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 
-SINCE: Final = 4
 URL_TEXT: Final = "write https://HOST or https://HOST:PORT, without a path"
 _URL: Final = re.compile(
     r"https?://(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9_.-]{1,253}))(?::(?P<port>[0-9]{1,5}))?"
@@ -50,7 +50,7 @@ def public_hosts(state: StateReader) -> tuple[str, ...]:
 
 
 class SetPublicAddress(Body, frozen=True, tag=172):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.PUBLIC_ADDRESS.since
 
     url: str
     ca_certificates: str
@@ -58,7 +58,7 @@ class SetPublicAddress(Body, frozen=True, tag=172):
 
 
 class DeletePublicAddress(Body, frozen=True, tag=173):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.PUBLIC_ADDRESS.since
 
 
 _NO_REPLAY: Final = AfterRestore(Effect.NEITHER, has_steps=False)

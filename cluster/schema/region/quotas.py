@@ -2,6 +2,7 @@
 
 from typing import ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -35,13 +36,13 @@ def load_account(state: StateReader, account: AccountId) -> AccountRecord:
 class CountKeys(Body, frozen=True, tag=35):
     """Internal, without fields: counts the next batch of rows that predate quotas (quotas.py, row_charges.py)."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.ACCOUNT_QUOTAS.since
 
 
 class SetAccountQuota(Body, frozen=True, tag=72):
     """Updates an account's quota. A field that is None leaves that limit unchanged."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.ACCOUNT_QUOTAS.since
 
     account: AccountId
     keys_max: int | None

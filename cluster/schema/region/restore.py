@@ -2,6 +2,7 @@
 
 from typing import Annotated, Any, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -24,7 +25,7 @@ from keycluster.cluster.versions import Since
 class RestoreRegion(Body, frozen=True, tag=161):
     """Internal: starts a new region from a backup's state. It must be the first command after that state."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.RESTORES.since
 
     after: LogIndex  # The last log index in the backup.
     member: NewMember
@@ -36,7 +37,7 @@ class RestoreRegion(Body, frozen=True, tag=161):
 class ConfirmRestore(Body, frozen=True, tag=162):
     """An operator confirms that revocations made since the backup have been repeated. Older access keys work again."""
 
-    since: ClassVar[int] = 2
+    since: ClassVar[int] = features.RESTORES.since
 
 
 def _restore_details(body: RestoreRegion) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from typing import Annotated, Any, ClassVar, Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -34,8 +35,6 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId
 from keycluster.cluster.versions import Since
 
-SINCE: Final = 2
-"""The region version that introduces rotation."""
 GENERATIONS_MAX: Final = 4
 """The most generations in use at one time. All of them must fit into the response to a joining node."""
 FORMER_AUTHORITIES_MAX: Final = 8
@@ -132,7 +131,7 @@ def load_rotation(state: StateReader) -> RotationRecord:
 
 def change_rotation(state: StateWriter, **fields: Any) -> None:
     """Updates fields of the rotation record. Does nothing if the region's version predates rotation."""
-    if region_version(state) >= SINCE:
+    if region_version(state) >= features.DOMAIN_KEY_ROTATION.since:
         store(state, Table.ROTATION, ONLY_ROW, replace(load_rotation(state), **fields))
 
 
@@ -152,11 +151,11 @@ def voters_without_key(state: StateReader) -> list[NodeId]:
 
 
 class RotateDomainKey(Body, frozen=True, tag=180):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
 
 class RenewAuthorities(Body, frozen=True, tag=181):
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     new_keys: bool
 
@@ -164,7 +163,7 @@ class RenewAuthorities(Body, frozen=True, tag=181):
 class ActivateDomainKey(Body, frozen=True, tag=182):
     """Internal: activates a new generation. From this entry on, all new secrets are sealed under it."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     generation: int
     replaces: int  # The active generation, as the proposer saw it.
@@ -179,7 +178,7 @@ class ActivateDomainKey(Body, frozen=True, tag=182):
 class ResealSecrets(Body, frozen=True, tag=183):
     """Internal: replaces the secrets of the next few rows with copies sealed under the active generation."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     secrets: tuple[tuple[bytes, bytes], ...]  # Pairs of an old sealed secret's tag and its replacement.
 
@@ -190,7 +189,7 @@ class ResealSecrets(Body, frozen=True, tag=183):
 class RetireDomainKey(Body, frozen=True, tag=184):
     """Internal: retires the oldest generation, which nodes then erase."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     generation: int
 
@@ -209,7 +208,7 @@ class NewAuthority(Part, frozen=True):
 class ActivateAuthorities(Body, frozen=True, tag=185):
     """Internal: installs renewed CAs, from which nodes then get new certificates."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     authorities: tuple[NewAuthority, ...]
 
@@ -217,7 +216,7 @@ class ActivateAuthorities(Body, frozen=True, tag=185):
 class NoteCertificates(Body, frozen=True, tag=186):
     """Internal: reports the certificates that a member now presents, and has stored in its sealed file."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.DOMAIN_KEY_ROTATION.since
 
     node: NodeId
     certificates: tuple[bytes, bytes]

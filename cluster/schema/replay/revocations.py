@@ -3,6 +3,7 @@
 from enum import StrEnum
 from typing import Annotated, ClassVar, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -15,10 +16,6 @@ from keycluster.cluster.schema.declaration import (
 )
 from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.versions import Since
-
-SINCE: Final = 3
-DROPS_SINCE: Final = 4
-
 
 UNKNOWN_KIND: Final = "Kind must be one of"
 """Begins the error of a release that lacks a kind of revocation."""
@@ -93,7 +90,7 @@ NOUNS: Final = {
 class ReplayRevocation(Body, frozen=True, tag=210):
     """An operator repeats a revocation in any account, while the region's restore isn't confirmed."""
 
-    since: ClassVar[int] = SINCE
+    since: ClassVar[int] = features.REVOCATION_REPLAY.since
 
     kind: Revocation
     account: str  # The account of the alias, user or role.
@@ -108,7 +105,9 @@ class ReplayRevocation(Body, frozen=True, tag=210):
 
     @property
     def values_since(self) -> int:
-        return DROPS_SINCE if self.kind is Revocation.DROP_REPLICA else SINCE
+        if self.kind is Revocation.DROP_REPLICA:
+            return features.REPLICA_DROP_REPLAY.since
+        return features.REVOCATION_REPLAY.since
 
 
 DECLARATIONS: Final = (

@@ -7,10 +7,10 @@ another node needs to write the record instead, and it is stored atomically with
 from hashlib import sha256
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resources import is_resource
 from keycluster.cluster.schema.audit.journal import ChangeRecord, ForgetChanges
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, Outcome, Receipt
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
 from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import Table, store
@@ -18,10 +18,6 @@ from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import MILLISECOND, ClusterTime, LogIndex
 from keycluster.cluster.wire.errors import ValidationException
 
-SINCE: Final = 2
-"""The region version that introduces the journal."""
-RECEIPTS_SINCE: Final = 3
-"""From this version on, `apply` chooses event ids. In version 2 they derive from request ids, which callers choose."""
 EVENT_ID_BYTES: Final = 16
 EVENT_TIME_BYTES: Final = 3
 FORGOTTEN_MAX: Final = 256
@@ -48,17 +44,21 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
 
     `encoded` is the command as stored in the log, and `response` the encoded response in its outcome.
     """
-    if transition.version < SINCE or (command.caller.is_region and not _is_audited(command, response)):
+    if transition.version < features.AUDIT_JOURNAL.since or (
+        command.caller.is_region and not _is_audited(command, response)
+    ):
         return None
     caller, now = command.caller, transition.now
-    if transition.version < RECEIPTS_SINCE:
+    if transition.version < features.RECEIPTS.since:
         has_id = command.request_id != NO_REQUEST_ID
         event = event_of(caller.requester, command.request_id) if has_id else event_at(transition.index)
         store(transition.state, Table.CHANGES, event, ChangeRecord(now, transition.changed, encoded))
         return None
     named = (transition.changed, *transition.authorised, COMMANDS[type(command.body)].cost(command.body).assumed_role)
     event, resources = _new_event(transition, command), tuple(dict.fromkeys(filter(is_resource, named)))
-    unique_ids = tuple(sorted(transition.unique_ids.items())) if transition.version >= BY_ID_SINCE else ()
+    unique_ids = (
+        tuple(sorted(transition.unique_ids.items())) if transition.version >= features.REPLAY_BY_UNIQUE_ID.since else ()
+    )
     change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids, transition.clock.era)
     store(transition.state, Table.CHANGES, event, change)
     return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids, change.era)

@@ -4,8 +4,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.audit.spools import (
-    SINCE,
     ForgetIncident,
     IncidentKind,
     IncidentRecord,
@@ -61,7 +61,7 @@ def note_confirmed_restore(state: StateWriter, restored: ClusterTime) -> None:
 
 
 def _note(state: StateWriter, incident: IncidentRecord) -> None:
-    if region_version(state) >= SINCE:
+    if region_version(state) >= features.AUDIT_DRAINS.since:
         store(state, Table.AUDIT_INCIDENTS, incident_row(incident), incident)
 
 

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey, DeleteUserAccessKey, UpdateUserAccessKey
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, NewCredential, access_key_row, load_access_key
 from keycluster.cluster.schema.iam.identities import (
@@ -20,7 +21,6 @@ from keycluster.cluster.state_machine.iam.descriptions import new_access_key
 from keycluster.cluster.state_machine.iam.identities import targets_of
 from keycluster.cluster.state_machine.iam.policy_holders import put_holder
 from keycluster.cluster.state_machine.iam.session_rows import revoke_source
-from keycluster.cluster.state_machine.keys.last_use import ACCESS_KEYS_SINCE
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire.errors import (
@@ -81,7 +81,7 @@ def drop_access_key(transition: Transition, access_key: AccessKeyRecord) -> None
         left = tuple(other for other in user.access_keys if other != access_key.access_key_id)
         put_holder(transition.state, replace(user, access_keys=left), replacing=user)
     transition.state.delete(Table.ACCESS_KEYS, access_key_row(access_key.access_key_id))
-    if transition.version >= ACCESS_KEYS_SINCE:
+    if transition.version >= features.ACCESS_KEY_LAST_USE.since:
         transition.state.delete(Table.KEY_USES, access_key_row(access_key.access_key_id))
     revoke_source(transition, access_key.access_key_id)
 

@@ -7,10 +7,10 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.policies import LINKED_PATH, Document, NamedIdentity, unknown_principal
 from keycluster.cluster.schema.iam.identities import (
-    BY_ID_SINCE,
     NAME_CHARACTERS_MAX,
     NAME_PATTERN,
     PATH_CHARACTERS_MAX,
@@ -31,7 +31,6 @@ from keycluster.cluster.schema.iam.managed_policies import load_default_version
 from keycluster.cluster.schema.iam.roles import CreateRole
 from keycluster.cluster.schema.iam.services import is_aws_linked_role
 from keycluster.cluster.schema.iam.users import CreateUser
-from keycluster.cluster.schema.keys.last_use import ROLES_SINCE
 from keycluster.cluster.schema.limits import check_length
 from keycluster.cluster.schema.records import StateReader, Table, store
 from keycluster.cluster.state_machine.iam.session_rows import revoke_source
@@ -119,7 +118,7 @@ def add_identity(transition: Transition, new: UserRecord | RoleRecord, kind: Ide
 
 def index_identity(transition: Transition, owner: UserRecord | RoleRecord) -> None:
     """Maps the unique id to the current name."""
-    path = owner.path if transition.version >= BY_ID_SINCE else ""
+    path = owner.path if transition.version >= features.CURRENT_ARNS.since else ""
     store(transition.state, Table.IDENTITIES, owner.unique_id.encode(), IdentityRecord(owner.account, owner.name, path))
 
 
@@ -129,7 +128,7 @@ def drop_identity(transition: Transition, gone: UserRecord | RoleRecord) -> None
     _count(transition, gone, -1)
     if isinstance(gone, RoleRecord):
         revoke_source(transition, gone.unique_id)
-        if transition.version >= ROLES_SINCE:
+        if transition.version >= features.ROLE_LAST_USE.since:
             transition.state.delete(Table.KEY_USES, gone.unique_id.encode())
 
 

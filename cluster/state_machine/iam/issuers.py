@@ -9,13 +9,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE
+from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import WebIdentity
 from keycluster.cluster.schema.iam.issuers import (
     ALLOWED_HOSTS_MAX,
     BEARER_TOKEN_CHARACTERS_MAX,
     CA_BYTES_MAX,
-    DISCOVERY_SINCE,
     DOCUMENT_URL_CHARACTERS_MAX,
     FETCH_ERROR_CHARACTERS_MAX,
     ISSUER_AUDIENCES_MAX,
@@ -87,7 +86,7 @@ def _check_new(transition: Transition, url: str) -> None:
     others = [row.decode() for row, _ in transition.state.scan(Table.ISSUERS, limit=ISSUERS_MAX)]
     if len(others) >= ISSUERS_MAX:
         raise LimitExceededException(f"A region has at most {ISSUERS_MAX:,} issuers of identity tokens")
-    if transition.region.version >= SESSION_FACTS_SINCE:
+    if transition.region.version >= features.ISSUER_CASE_CHECKS.since:
         for other in others:
             if other.lower() == url.lower():
                 raise InvalidInputException(
@@ -192,7 +191,7 @@ def _start_discovery(transition: Transition, url: str, discovery: DiscoveryRecor
 
 
 def _stop_discovery(transition: Transition, url: str) -> None:
-    if transition.version >= DISCOVERY_SINCE and load_fetch(transition.state, url) is not None:
+    if transition.version >= features.IDENTITY_PROVIDERS.since and load_fetch(transition.state, url) is not None:
         transition.state.delete(Table.ISSUER_DISCOVERY, url.encode())
         transition.state.delete(Table.ISSUER_FETCHES, url.encode())
 

@@ -4,16 +4,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.stored_policies import read_new_trust_policy
 from keycluster.cluster.policies import LINKED_PATH
-from keycluster.cluster.schema.iam.identities import (
-    BY_ID_SINCE,
-    HOUR_S,
-    SESSION_SECONDS_MAX,
-    IdentityKind,
-    RoleRecord,
-    load_role,
-)
+from keycluster.cluster.schema.iam.identities import HOUR_S, SESSION_SECONDS_MAX, IdentityKind, RoleRecord, load_role
 from keycluster.cluster.schema.iam.instance_profiles import profiles_with
 from keycluster.cluster.schema.iam.roles import (
     CreateRole,
@@ -114,7 +108,7 @@ def update_role_description(transition: Transition, body: UpdateRoleDescription)
     changed = _described(role, body.description)
     put_holder(transition.state, changed, replacing=role)
     described = role_description(transition.state, transition.region.partition, changed)
-    if transition.version < BY_ID_SINCE:
+    if transition.version < features.CURRENT_ARNS.since:
         described = replace(described, assume_role_policy_document=role.trust_policy)
     return iam.UpdateRoleDescriptionResponse(role=described)
 

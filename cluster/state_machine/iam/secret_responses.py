@@ -8,11 +8,12 @@ from typing import Any, Final
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey
 from keycluster.cluster.schema.iam.credentials import NewCredential, load_access_key
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE, owner_of
+from keycluster.cluster.schema.iam.identities import owner_of
 from keycluster.cluster.schema.iam.sessions import AssumeRole, AssumeRoleWithWebIdentity, GetSessionToken
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.state_machine.iam.identities import targets_of
@@ -28,7 +29,7 @@ def authorise_again(transition: Transition, body: Body, response: bytes) -> None
     The denial itself isn't raised, because it would tell the caller that nothing was written.
     """
     check = _CHECKS.get(type(body))
-    if check is None or transition.version < BY_ID_SINCE:
+    if check is None or transition.version < features.RETRY_CREDENTIALS.since:
         return
     try:
         check(transition, body, response)

@@ -8,10 +8,10 @@ from typing import Final, cast
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, SessionOrigin, access_key_row, load_access_key
 from keycluster.cluster.schema.iam.identities import (
-    BY_ID_SINCE,
     load_identity,
     load_identity_counts,
     parse_session_end_row,
@@ -19,9 +19,7 @@ from keycluster.cluster.schema.iam.identities import (
 )
 from keycluster.cluster.schema.iam.managed_policies import policy_ids
 from keycluster.cluster.schema.iam.sessions import (
-    SINCE,
     TOKENS_HOLDER,
-    TOKENS_INDEXED_SINCE,
     RevocationRecord,
     SessionCountRecord,
     SessionMigrationRecord,
@@ -63,7 +61,7 @@ def add_session(transition: Transition, session: AccessKeyRecord, terms: Session
 
 def _store_terms(transition: Transition, session: AccessKeyRecord, terms: SessionTermsRecord) -> None:
     """Binds the session to the managed policies that have its ARNs now, unless it is bound already."""
-    if transition.version >= BY_ID_SINCE and not terms.policy_ids:
+    if transition.version >= features.SESSION_POLICY_IDS.since and not terms.policy_ids:
         terms = replace(terms, policy_ids=policy_ids(transition.state, session.account, terms.policy_arns))
     store(transition.state, Table.SESSION_TERMS, session_terms_row(session.account, session.access_key_id), terms)
 
@@ -72,7 +70,7 @@ def drop_session(transition: Transition, session: AccessKeyRecord) -> None:
     """Deletes a session's rows. Sessions that were chained from it stay valid."""
     state = transition.state
     state.delete(Table.ACCESS_KEYS, access_key_row(session.access_key_id))
-    if transition.version >= SINCE:
+    if transition.version >= features.SESSION_POLICIES.since:
         state.delete(Table.SESSION_TERMS, session_terms_row(session.account, session.access_key_id))
     state.delete(Table.SESSION_ENDS, session_end_row(session.expires, session.access_key_id))
     _count_in_account(state, session, -1)
@@ -92,7 +90,7 @@ def revoke_session(transition: Transition, session: AccessKeyRecord) -> None:
 
 def revoke_source(transition: Transition, source: str) -> None:
     """Revokes all sessions that came from an access key, a role or an issuer. Later ones aren't affected."""
-    if transition.version < SINCE:
+    if transition.version < features.SESSION_REVOCATION.since:
         return
     state, row = transition.state, source_row(source)
     if load_migration(state) is not None or state.scan(Table.SOURCE_SESSIONS, prefix=row, limit=1):
@@ -109,12 +107,14 @@ def clean_up(transition: Transition) -> None:
     migration = load_migration(transition.state)
     if migration is not None:
         _migrate(transition, migration)
-    _drop_dead(transition, BATCH if transition.version >= SINCE else EXPIRED_PER_TICK_BEFORE_3)
+    _drop_dead(
+        transition, BATCH if transition.version >= features.SESSION_REVOCATION.since else EXPIRED_PER_TICK_BEFORE_3
+    )
 
 
 def needs_cleanup(state: StateReader) -> bool:
     """Whether `clean_up` has work left. Until it is done, expired and revoked sessions count towards quotas."""
-    if region_version(state) < SINCE:
+    if region_version(state) < features.SESSION_REVOCATION.since:
         return False
     return (
         load_migration(state) is not None
@@ -137,7 +137,10 @@ def _migrate(transition: Transition, migration: SessionMigrationRecord) -> None:
         session = _session(state, parse_session_end_row(row)[1])
         if session.origin is not None:
             _index_token(transition, session)
-            if transition.version >= BY_ID_SINCE and (terms := load_session_terms(state, session)) is not None:
+            if (
+                transition.version >= features.SESSION_POLICY_IDS.since
+                and (terms := load_session_terms(state, session)) is not None
+            ):
                 _store_terms(transition, session, terms)
             continue
         if load_identity(state, session.identity) is None:
@@ -159,7 +162,7 @@ def _drop_dead(transition: Transition, budget: int) -> None:
         drop_session(transition, session)
         budget -= _weight(session)
     # A revocation must outlast its sessions, and during the migration the index doesn't have them all.
-    if transition.version < SINCE or load_migration(state) is not None:
+    if transition.version < features.SESSION_REVOCATION.since or load_migration(state) is not None:
         return
     while budget > 0 and (revocations := state.scan(Table.REVOCATIONS, limit=1)):
         source, revocation = revocations[0]
@@ -222,7 +225,7 @@ def _account_row(session: AccessKeyRecord) -> bytes:
 def _index_token(transition: Transition, session: AccessKeyRecord) -> None:
     """Lists and counts credentials from GetSessionToken, unless that has been done."""
     state, row = transition.state, _account_row(session)
-    is_wanted = transition.version >= TOKENS_INDEXED_SINCE and is_session_token(session)
+    is_wanted = transition.version >= features.SESSION_TOKEN_REVOCATION.since and is_session_token(session)
     if is_wanted and state.get(Table.ACCOUNT_SESSIONS, row) is None:
         state.put(Table.ACCOUNT_SESSIONS, row, EMPTY_ROW)
         _count(state, session.account, TOKENS_HOLDER, 1)

@@ -4,8 +4,8 @@ Sources: AWS STS API Reference, "AssumeRole"; IAM User Guide, "Pass session tags
 """
 
 from math import ceil
-from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind, fold
 from keycluster.cluster.schema.iam.managed_policies import load_default_version
@@ -25,9 +25,6 @@ from keycluster.cluster.wire.errors import (
     PackedPolicyTooLargeException,
     ValidationException,
 )
-
-TAG_ERRORS_SINCE: Final = 4
-"""The region version from which mistakes in session tags have AWS's error code."""
 
 
 def session_terms(
@@ -66,7 +63,7 @@ def _transitive_keys(asked: SessionTermsRecord, inherited: tuple[str, ...], vers
                 f"A session tag's key must have 1 to {TAG_KEY_CHARACTERS_MAX} characters, and its value at most "
                 f"{TAG_VALUE_CHARACTERS_MAX}"
             )
-    mistake = InvalidParameterValueException if version >= TAG_ERRORS_SINCE else ValidationException
+    mistake = InvalidParameterValueException if version >= features.SESSION_TAG_ERRORS.since else ValidationException
     keys = {fold(key): key for key, _ in asked.tags}
     if len(keys) < len(asked.tags):
         raise mistake("Duplicate tag keys found. Please note that Tag keys are case insensitive.")

@@ -11,11 +11,12 @@ from typing import Final, TypeVar, cast
 
 from msgspec import structs
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation import resources
 from keycluster.cluster.authorisation.assuming import decide_on_role, values_of_assuming
-from keycluster.cluster.authorisation.denials import HIDDEN_SINCE, denial
+from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.principals import Subject, token_context
-from keycluster.cluster.authorisation.request_context import EFFECTS_SINCE, NO_VALUES, Sender, Values, context_of
+from keycluster.cluster.authorisation.request_context import NO_VALUES, Sender, Values, context_of
 from keycluster.cluster.policies import NOT_FOR_ROOTS, Context, as_service, web_identity
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.commands import Caller
@@ -119,7 +120,9 @@ def _authorise_session(
 ) -> RoleRecord:
     """Returns the role if `subject` may have a session of it with `terms`, which are then stored as they are."""
     role = _named_role(state, region, body.role_arn)
-    tested = (terms or sessions.NO_TERMS) if region.version >= EFFECTS_SINCE else _asked_terms(body)
+    tested = (
+        (terms or sessions.NO_TERMS) if region.version >= features.IMPLICIT_TAG_CONDITIONS.since else _asked_terms(body)
+    )
     action = "sts:AssumeRole" if isinstance(body, AssumeRole) else "sts:AssumeRoleWithWebIdentity"
     external_id = body.external_id if isinstance(body, AssumeRole) else ""
     context = context_with(values_of_assuming(role, body.session, external_id, tested))
@@ -188,7 +191,7 @@ def authorise_token(
     """
     shown = body.web_identity
     _check_session(body)
-    if region.version < HIDDEN_SINCE:
+    if region.version < features.HIDDEN_ROLES.since:
         _check_token(state, caller.account, now, body)
     asked = _asked_terms(body)
     terms = session_terms(asked, version=region.version)
@@ -246,7 +249,11 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[str, Acce
             transition.clearances += 1
             return arn, session
         if session.account == account:
-            values = NO_VALUES if owner is None or transition.version < EFFECTS_SINCE else identity_values(owner)
+            values = (
+                NO_VALUES
+                if owner is None or transition.version < features.IMPLICIT_TAG_CONDITIONS.since
+                else identity_values(owner)
+            )
             transition.authorise_on(arn, _REVOKE, values)
             return arn, session
     transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
@@ -256,7 +263,7 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[str, Acce
 
 
 def _is_revocable(transition: Transition, session: AccessKeyRecord) -> bool:
-    is_listed = sessions.is_role_session(session) or transition.version >= sessions.TOKENS_INDEXED_SINCE
+    is_listed = sessions.is_role_session(session) or transition.version >= features.SESSION_TOKEN_REVOCATION.since
     return is_listed and session.expires > transition.now and still_stands(transition.state, session)
 
 
@@ -311,7 +318,7 @@ def _store_session(
 
 
 def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None) -> SessionOrigin | None:
-    if transition.version < sessions.SINCE:
+    if transition.version < features.SESSION_REVOCATION.since:
         return None
     if shown is not None:
         return origin_of_token(transition, role, shown)
@@ -322,7 +329,7 @@ def _check_quotas(transition: Transition, session: AccessKeyRecord, role: RoleRe
     """Raises ThrottlingException if a session quota is used up. SDKs retry it, and sessions expire meanwhile."""
     state, account, origin = transition.state, session.account, session.origin
     tokens = sessions.count_sessions(state, account, sessions.TOKENS_HOLDER)
-    if role is None and transition.version >= sessions.TOKENS_INDEXED_SINCE:
+    if role is None and transition.version >= features.SESSION_TOKEN_REVOCATION.since:
         if tokens >= sessions.TOKENS_MAX and not _has_reserved_token(state, session):
             raise ThrottlingException(
                 f"The account has {sessions.TOKENS_MAX:,} credentials from GetSessionToken, and beyond that a caller "

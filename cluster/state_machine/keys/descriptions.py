@@ -4,7 +4,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from keycluster.cluster import key_specs
+from keycluster.cluster import features, key_specs
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.schema.iam.services import key_manager
 from keycluster.cluster.schema.key_stores.records import load_key_store, state_of
@@ -94,7 +94,9 @@ def new_key_metadata(key: KeyRecord, region: RegionRecord, state: StateReader) -
     all members must store the same outcome.
     """
     metadata = key_metadata(key, region, state)
-    return replace(metadata, key_manager="AWS") if region.version < 4 and key.key_id[14] == "8" else metadata
+    if region.version < features.MULTI_REGION_KEY_MANAGER.since and key.key_id[14] == "8":
+        return replace(metadata, key_manager="AWS")
+    return metadata
 
 
 def _multi_region_configuration(key: KeyRecord, region: RegionRecord) -> MultiRegionConfiguration | None:

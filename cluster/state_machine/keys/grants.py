@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.denials import denial, unseen
 from keycluster.cluster.authorisation.grants import principal_named
 from keycluster.cluster.authorisation.request_context import values_of_constraint
@@ -20,7 +21,6 @@ from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Principal
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
 from keycluster.cluster.schema.iam.services import linked_role_arn, name_in
 from keycluster.cluster.schema.keys.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
 from keycluster.cluster.schema.keys.grants import (
@@ -74,8 +74,6 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 
-KEY_CONDITIONS_SINCE: Final = 4
-"""The region version from which conditions on the key, such as on its tags, apply to RetireGrant."""
 GONE_PER_TICK: Final = 128  # Deleting this many grants takes a few milliseconds.
 SIMILAR_GRANTS_MAX: Final = 16
 """The most grants of one grantee, operations and constraint that are searched for an id derived from a former ARN."""
@@ -122,7 +120,7 @@ def retire_grant(transition: Transition, body: RetireGrant) -> operations.Retire
     grant = load_grant(transition.state, key_id, grant_id) if is_there else None
     if grant is None:
         # Clients take NotFoundException to mean "already retired". Other accounts must not learn which grants exist.
-        if transition.version >= 3 and named.account == transition.caller.account:
+        if transition.version >= features.RETIRE_GRANT_NOT_FOUND.since and named.account == transition.caller.account:
             arn = key_arn(transition.region, named.account, key_id)
             raise NotFoundException(
                 f"Grant ID {body.grant_id} not found" if is_there else f"Key '{arn}' does not exist"
@@ -146,7 +144,7 @@ def _authorise_retiring(transition: Transition, key: KeyRecord, grant: GrantReco
     account, subject, constraint = transition.caller.account, transition.subject, grant.constraints
     equals = constraint.context if constraint.exact else None
     values = values_of_constraint(equals, None if constraint.exact else constraint.context or None)
-    sees_key = transition.version >= KEY_CONDITIONS_SINCE
+    sees_key = transition.version >= features.RETIRE_GRANT_CONDITIONS.since
     retiring = "" if grant.retiring is None else grant.retiring.identity
     is_concerned = account in (grant.account, grant.issuer, retiring)
     request = subject.request(
@@ -268,7 +266,10 @@ def _new_grant(transition: Transition, key: KeyRecord, body: CreateGrant) -> Gra
 def _named_id(transition: Transition, grant: GrantRecord) -> bytes:
     """Leaves the principals' ARNs out of a named grant's id, so that it is found again after a rename."""
     with_arns = named_grant_id(grant)
-    if transition.version < BY_ID_SINCE or load_grant(transition.state, grant.key_id, with_arns) is not None:
+    if (
+        transition.version < features.STABLE_GRANT_IDS.since
+        or load_grant(transition.state, grant.key_id, with_arns) is not None
+    ):
         return with_arns
     wanted, similar = _id_without_arns(grant), grantee_grant_row(grant)[:-GRANT_ID_BYTES]
     for row, _ in transition.state.scan(Table.GRANTEE_GRANTS, prefix=similar, limit=SIMILAR_GRANTS_MAX):

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.crypto.import_token import wraps_directly
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
@@ -19,7 +20,6 @@ from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.keys.imports import (
     EXISTING_KEY_MATERIAL,
     NEW_KEY_MATERIAL,
-    SEVERAL_SINCE,
     DeleteExpiredKeyMaterial,
     DeleteImportedKeyMaterial,
     Flaw,
@@ -37,9 +37,7 @@ from keycluster.cluster.schema.keys.records import (
     RotationType,
     load_key,
 )
-from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.records import check_not_restoring, is_primary, is_replica, replicas_have
-from keycluster.cluster.schema.region import archive
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.state_machine.keys.descriptions import (
     current_material_id,
@@ -80,7 +78,6 @@ INVALID_TOKEN: Final = "The import token is not valid, or belongs to another key
 WRONG_MATERIAL: Final = (
     "The key material doesn't fit the key spec, or is weak. A private key must be PKCS #8 in DER, not encrypted."
 )
-LENGTH_NAMED_SINCE: Final = 4
 _FLAWS: Final[dict[Flaw, tuple[type[KmsError], str]]] = {
     Flaw.NOT_TRIED: (DependencyTimeoutException, PROPOSER_BEHIND),
     Flaw.TOKEN: (InvalidImportTokenException, INVALID_TOKEN),
@@ -145,8 +142,9 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
     if body.key_material_id is not None and (known is None or body.key_material_id != material_id_of(key, known)):
         raise IncorrectKeyMaterialException("The key material is not the one that KeyMaterialId names.")
     new = transition.accept(NewBackingKey(backing_id, material.token), RotationType.INITIAL, key.spec)
-    if known is not None and transition.version >= SEVERAL_SINCE:
-        is_renewal = transition.version >= archive.SINCE and known.is_usable(now)  # The archive needn't get it again.
+    if known is not None and transition.version >= features.SEVERAL_IMPORTED_MATERIALS.since:
+        # The archive needn't get a renewed material again.
+        is_renewal = transition.version >= features.ARCHIVE.since and known.is_usable(now)
         new = replace(known, token=new.token, index=known.index if is_renewal else new.index)
     description = body.key_material_description
     if description is None and known is not None:
@@ -193,7 +191,7 @@ def _material(key: KeyRecord, body: ImportKeyMaterial, now: ClusterTime) -> Mate
     material = Flaw.TOKEN if secret is None else body.material
     if material is Flaw.MATERIAL and not KEY_SPECS[key.spec].is_pair:
         raise IncorrectKeyMaterialException(
-            wrong_length(KEY_SPECS[key.spec]), until=(LENGTH_NAMED_SINCE, WRONG_MATERIAL)
+            wrong_length(KEY_SPECS[key.spec]), until=(features.MATERIAL_LENGTH_ERROR.since, WRONG_MATERIAL)
         )
     if isinstance(material, Flaw):
         error, text = _FLAWS[material]
@@ -214,7 +212,7 @@ def _check_new(transition: Transition, key: KeyRecord, material: Material) -> No
     check_not_restoring(transition.state, key)
     if key.backing_key(backing_id) is not None:
         raise IncorrectKeyMaterialException("The key material is not new: it was imported into this key before.")
-    if key.backing_keys and transition.version < SEVERAL_SINCE:
+    if key.backing_keys and transition.version < features.SEVERAL_IMPORTED_MATERIALS.since:
         raise UnsupportedOperationException("More than one imported key material in a key is not supported")
     if key.held:
         raise KMSInvalidStateException(
@@ -235,7 +233,7 @@ def _unknown_material(key: KeyRecord) -> KmsError:
         return IncorrectKeyMaterialException(text)
     return IncorrectKeyMaterialException(
         f"The key material was not imported into this key before. New material needs ImportType {NEW_KEY_MATERIAL}.",
-        until=(SEVERAL_SINCE, text),
+        until=(features.SEVERAL_IMPORTED_MATERIALS.since, text),
     )
 
 
@@ -283,7 +281,7 @@ def delete_expired_key_material(transition: Transition, body: DeleteExpiredKeyMa
 
 def expiry_commands(key: KeyRecord, now: ClusterTime, version: int) -> list[DeleteExpiredKeyMaterial]:
     """Returns a command for each of the key's expired materials."""
-    is_named = version >= SEVERAL_SINCE
+    is_named = version >= features.SEVERAL_IMPORTED_MATERIALS.since
     return [
         DeleteExpiredKeyMaterial(key.key_id, material_id_of(key, one) if is_named else None)
         for one in key.materials
@@ -321,7 +319,7 @@ def find_material(key: KeyRecord, material_id: str | None) -> BackingKey | None:
 def erase_material(transition: Transition, key: KeyRecord, material: BackingKey) -> None:
     """Erases one material. The key remembers it for a reimport if it is bound, or if the key is a replica."""
     erased = put_material(key, replace(material, token=b"", valid_to=None))
-    if is_primary(key) and not material.is_bound and transition.version >= roster.SINCE:
+    if is_primary(key) and not material.is_bound and transition.version >= features.DISCARDED_MATERIAL.since:
         erased = with_discarded(transition.state, erased, material.id, transition.now)
     transition.put_key(erased if is_replica(key) else drop_pending(erased, material.id), replacing=key)
     change_rotation(transition.state, erased_at=transition.index)

@@ -10,10 +10,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.iam.identities import USER_KEY_PREFIX, IdentityKind
-from keycluster.cluster.schema.keys.last_use import ROLES_SINCE, NoteKeyUses, load_key_use
+from keycluster.cluster.schema.keys.last_use import NoteKeyUses, load_key_use
 from keycluster.cluster.schema.keys.records import key_row
 from keycluster.cluster.schema.records import Table, store
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
@@ -22,7 +23,6 @@ USES_PER_COMMAND_MAX: Final = 64
 """Limits one command to a few milliseconds, because callers' writes wait behind it in the log."""
 OPERATION_CHARS_MAX: Final = 64
 ID_BYTES: Final = 16
-ACCESS_KEYS_SINCE: Final = 3
 
 
 def note_key_uses(transition: Transition, body: NoteKeyUses) -> None:
@@ -44,9 +44,11 @@ def note_key_uses(transition: Transition, body: NoteKeyUses) -> None:
 
 
 def _table_of(used: str, version: int) -> Table:
-    if version >= ACCESS_KEYS_SINCE and used.startswith(USER_KEY_PREFIX):
+    if version >= features.ACCESS_KEY_LAST_USE.since and used.startswith(USER_KEY_PREFIX):
         return Table.ACCESS_KEYS
-    return Table.IDENTITIES if version >= ROLES_SINCE and used.startswith(IdentityKind.ROLE.value) else Table.KEYS
+    if version >= features.ROLE_LAST_USE.since and used.startswith(IdentityKind.ROLE.value):
+        return Table.IDENTITIES
+    return Table.KEYS
 
 
 HANDLERS: Final[Handlers] = {NoteKeyUses: note_key_uses}

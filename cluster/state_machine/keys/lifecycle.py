@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN, key_arn
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
@@ -109,7 +110,7 @@ def _new_primary(transition: Transition, body: CreateKey) -> MultiRegion:
         raise ValidationException("The command's multi-Region key is malformed")
     here = transition.region.region
     shared = MultiRegion(here, body.lineage, KeyConfig(primary=here, members=(here,)))
-    if transition.version < roster.SINCE:
+    if transition.version < features.ROSTERS.since:
         return shared
     first = roster.Admission(here, transition.now, roster.Stage.JOINED, transition.region.region_id)
     return replace(shared, roster=roster.Roster((first,)), region_id=first.region_id)

@@ -2,7 +2,8 @@
 
 from typing import Any, Final
 
-from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, default_policy
+from keycluster.cluster import features
+from keycluster.cluster.authorisation.policy import check_policy, default_policy
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values, values_of_key
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
@@ -46,7 +47,7 @@ def policy_fields(
     partition = transition.region.partition
     if text is None or text == default_policy(account, partition):
         return {"policy": None, "policy_names": (), "shared_with": ()}
-    if transition.version < POLICIES_SINCE:
+    if transition.version < features.KEY_POLICIES.since:
         check_policy(text, account, partition)
         return {"policy": text}
     document = read_new_policy(text, PolicyKind.KEY, transition.version)

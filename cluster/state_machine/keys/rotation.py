@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import NewBackingKey
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, RotationType, load_key
 from keycluster.cluster.schema.keys.rotation import (
@@ -59,7 +60,10 @@ def rotate_key_on_demand(transition: Transition, body: RotateKeyOnDemand) -> ope
         raise LimitExceededException(
             "The on-demand rotations limit has been reached for the given keyId. No more on-demand rotations can be "
             f"performed for this key: {arn}",
-            until=(2, f"{arn} has been rotated on demand {ON_DEMAND_ROTATIONS_MAX} times, which is the limit"),
+            until=(
+                features.AWS_ROTATION_RESPONSES.since,
+                f"{arn} has been rotated on demand {ON_DEMAND_ROTATIONS_MAX} times, which is the limit",
+            ),
         )
     if key.imported is not None:
         rotated = rotate_to_pending(transition, key)
@@ -68,7 +72,9 @@ def rotate_key_on_demand(transition: Transition, body: RotateKeyOnDemand) -> ope
     else:
         rotated = _rotated(transition, key, body.backing, RotationType.ON_DEMAND)
     transition.put_key(rotated, replacing=key)
-    return operations.RotateKeyOnDemandResponse(key_id=key.key_id if transition.version < 2 else transition.arn(key))
+    return operations.RotateKeyOnDemandResponse(
+        key_id=key.key_id if transition.version < features.AWS_ROTATION_RESPONSES.since else transition.arn(key)
+    )
 
 
 def rotate_key_automatically(transition: Transition, body: RotateKeyAutomatically) -> None:

@@ -6,6 +6,7 @@ other region. Nobody assumes that role: only its permissions are evaluated. The 
 
 from typing import Any, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import authorise_on
 from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.policy import policy_of
@@ -23,7 +24,6 @@ from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 
 ROLE_PREFIX: Final = "replicas-from-"
-EXPLAINED_SINCE: Final = 4
 ADMINISTRATORS_MAX: Final = 16
 """The number of a policy's users and roles that the lockout check tries."""
 
@@ -50,7 +50,7 @@ def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOff
         raise MalformedPolicyDocumentException(
             f"The replica's policy names {next(own, 'a user or role of another account')}, which doesn't exist in "
             f"region {transition.region.region}. IAM is regional: create it there, or remove it from the policy.",
-            until=(EXPLAINED_SINCE, error.message_in(transition.version)),
+            until=(features.REPLICA_POLICY_ERROR.since, error.message_in(transition.version)),
         ) from None
 
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN
 from keycluster.cluster.schema.keys.grants import load_key_grants
 from keycluster.cluster.schema.keys.records import (
@@ -97,13 +98,13 @@ def _senders_link(transition: Transition, body: ReceiveKeyReport) -> LinkRecord:
     if link is None or link.peer is None or not link.is_open or not link.allows(body.account):
         raise AccessDeniedException(f"Region {transition.region.region} has no open link for account {body.account}.")
     is_same_peer = (body.region_id, body.incarnation) == (link.peer.region_id, link.peer.incarnation)
-    if transition.version >= roster.SINCE and not is_same_peer:
+    if transition.version >= features.REPORT_PEER_CHECK.since and not is_same_peer:
         raise DependencyTimeoutException(f"The link to {body.region} has changed meanwhile.")
     return link
 
 
 def _merge(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
-    is_old = transition.version < roster.SINCE
+    is_old = transition.version < features.ROSTERS.since
     if body.report is None:
         return (version_3.merge_absence if is_old else merge_absence)(transition, key, body)
     return (version_3.merge_report if is_old else merge_report)(transition, key, body, body.report)
@@ -189,7 +190,7 @@ def _acknowledge(transition: Transition, body: ReceiveKeyReport) -> bool:
 def _accepts(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, link: LinkRecord) -> bool:
     if not is_related(key, body.account, body.report):
         return False
-    if transition.version < roster.SINCE:
+    if transition.version < features.ROSTERS.since:
         return version_3.accepts(key, body, link)
     return body.report is not None or body.region in shared_of(key).known_regions
 
@@ -201,7 +202,10 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
     is_named = is_named and all(entry.is_listed for entry in roles)
     if not is_named or report.origin not in (AWS_KMS, EXTERNAL) or offer.call.region != body.region:
         raise ValidationException("The offer of a replica is malformed")
-    if transition.version >= roster.SINCE and load_key_grants(transition.state, body.key_id, is_gone=True).grants:
+    if (
+        transition.version >= features.REPLICA_GRANT_CHECK.since
+        and load_key_grants(transition.state, body.key_id, is_gone=True).grants
+    ):
         # Grants are stored under the key's id, so the new replica would inherit them.
         raise KMSInvalidStateException("The grants of the deleted replica are still being removed. Try again later.")
     check_kind(report.spec, report.usage, is_imported=is_imported)

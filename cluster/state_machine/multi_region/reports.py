@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES, TIME_MAX
@@ -10,7 +11,7 @@ from keycluster.cluster.schema.limits import check_rotation_period
 from keycluster.cluster.schema.multi_region.links import REGION_ID_PATTERN
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, MEMBERS_MAX, ready_material
 from keycluster.cluster.schema.multi_region.reports import KeyReport
-from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, SINCE, Roster
+from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Roster
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import ValidationException
@@ -57,7 +58,9 @@ def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
 
 def counter_max(version: int, now: ClusterTime) -> int:
     """Returns the limit on a report's counters. It rises with time, so any accepted value can be outranked later."""
-    return TIME_MAX if version < SINCE else TIME_MAX - (TIME_MAX - now) // _COUNTER_STEP_NS
+    return (
+        TIME_MAX if version < features.REPORT_COUNTER_LIMIT.since else TIME_MAX - (TIME_MAX - now) // _COUNTER_STEP_NS
+    )
 
 
 def check_report(report: KeyReport, *, most: int) -> None:

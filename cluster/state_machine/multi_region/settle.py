@@ -4,10 +4,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import DELETION_STATES, KeyRecord, KeyState, MultiRegion, RelatedKey
 from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_DEFAULT
-from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import (
     bound_ids,
@@ -53,7 +53,7 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
 def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
     """Returns the key with a roster, if the region's version has them. Rows are migrated when they are next written."""
     shared = shared_of(key)
-    if region.version < roster.SINCE or shared.roster is not None:
+    if region.version < features.ROSTERS.since or shared.roster is not None:
         return key
     entries = tuple(
         Admission(one.region, 0, Stage.JOINED)

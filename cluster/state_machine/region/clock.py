@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.cluster_time import CORRECTED_SINCE
+from keycluster.cluster import features
 from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
 from keycluster.cluster.schema.records import ONLY_ROW, StateReader, StateWriter, Table, store
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, Tick, load_clock
@@ -114,7 +114,7 @@ def advance_clock(
     state: StateWriter, region: RegionRecord | None, *, time: ClusterTime, running_ns: int
 ) -> ClockRecord:
     before = load_clock(state)
-    if before is None or region is None or region.version < CORRECTED_SINCE:
+    if before is None or region is None or region.version < features.TIME_CORRECTION.since:
         clock = advance(before, time=time, running_ns=running_ns)
     else:
         clock = _advance_proven(before, region, median=time, running_ns=running_ns)

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.membership import placement_allows, wanted_voters
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.records import SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
@@ -58,7 +59,6 @@ CERTIFICATES_MAX = 8
 SEALED_BYTES_MAX = 16_384
 WRAPPED_BYTES_MAX = 1024
 WRAPS_MAX = 64
-WITHOUT_WRAPS: Final = 2  # From this version on, no domain key in the state is wrapped with X25519 alone.
 ADDRESS_CHARACTERS_MAX = 320
 
 NAME_PATTERN: Final = re.compile(r"[a-zA-Z0-9_.-]{1,64}", re.ASCII)
@@ -110,7 +110,7 @@ def admit_member(transition: Transition, body: AdmitMember) -> MemberRecord:
     if new.wanted is MemberRole.VOTER:
         _check_placement(transition, {new.node: new.az})
     store(state, Table.JOIN_TOKENS, body.token_id, replace(token, used_by=new.node))
-    if transition.version >= WITHOUT_WRAPS:
+    if transition.version >= features.HYBRID_WRAPS.since:
         new = replace(new, wraps=())
     return store_member(state, transition.now, new, MemberState.JOINING, None)
 

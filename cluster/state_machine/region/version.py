@@ -5,19 +5,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.schema.iam import sessions
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, change_rotation
 from keycluster.cluster.state_machine.iam import session_rows
-from keycluster.cluster.state_machine.region.members import WITHOUT_WRAPS
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import KNOWN
 
-WITH_REGION_ID: Final = 3
 REGION_ID_BYTES: Final = 16
 
 
@@ -33,13 +31,16 @@ def raise_version(state: StateWriter, version: int) -> None:
     region, clock = load_region(state), load_clock(state)
     if region is None or not region.version < version <= KNOWN.newest:
         raise InvariantBroken(f"this release knows {KNOWN}, and the region's rises to {version}: install a newer one")
-    if any(region.version < since <= version for since in (sessions.SINCE, sessions.TOKENS_INDEXED_SINCE)):
+    if any(
+        region.version < since <= version
+        for since in (features.SESSION_REVOCATION.since, features.SESSION_TOKEN_REVOCATION.since)
+    ):
         session_rows.begin_migration(state)
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
-    if region.version < WITH_REGION_ID <= version:
+    if region.version < features.REGION_ID.since <= version:
         region = replace(region, region_id=_new_region_id(state, region))
     store(state, Table.REGION, ONLY_ROW, replace(region, version=version, uses_since=uses_since))
-    if region.version < WITHOUT_WRAPS:
+    if region.version < features.HYBRID_WRAPS.since:
         delete_rows(state, Table.WRAPS)
         if any(member.state is MemberState.REMOVED for member in load_members(state)):
             change_rotation(state, generation_due=True)

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.authorisation.sharing import accounts_allowed
@@ -30,7 +31,6 @@ from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING
 from keycluster.cluster.schema.iam.credentials import access_key_row, load_access_key
 from keycluster.cluster.schema.iam.identities import (
-    BY_ID_SINCE,
     POLICIES_BYTES_MAX,
     IdentityKind,
     PolicyRecord,
@@ -357,7 +357,7 @@ class _Replay:
 
     def _lost_id(self, named: NamedIdentity) -> str | None:
         """Returns an id that nobody has, so that the principal is shown as deleted and not as a later namesake."""
-        if self.region.version < BY_ID_SINCE or is_aws_linked_role(self.state, named):
+        if self.region.version < features.REPLAY_BY_UNIQUE_ID.since or is_aws_linked_role(self.state, named):
             return None
         kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
         return kind.value + b32encode(sha256(named.arn.encode()).digest()).decode()[:17]
@@ -376,8 +376,8 @@ class _Replay:
         owner = self._identity
         if not isinstance(owner, UserRecord | RoleRecord) or owner.unique_id == self.body.value:
             return None
-        if self.region.version >= BY_ID_SINCE and owner.created > self.region.held_before:  # Only its name is old.
-            return None
+        if self.region.version >= features.REPLAY_BY_UNIQUE_ID.since and owner.created > self.region.held_before:
+            return None  # Only its name is old.
         return Change(self._identity_arn(owner), partial(_delete_identity, owner))
 
     def suspend_access_key(self) -> Change | None:

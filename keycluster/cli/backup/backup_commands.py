@@ -17,6 +17,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
 from keycluster.cli.common.trail_files import parse_place
+from keycluster.cluster import features
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -288,9 +289,8 @@ def _record(head: "BackupHead", options: argparse.Namespace) -> None:
 
 def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
     """Reports the backup to the region. A failure is only a warning, because the backup itself is valid."""
-    from keycluster.cluster.schema.region.backups import RecordBackup
 
-    if head.version < RecordBackup.since:
+    if head.version < features.BACKUP_RECORDS.since:
         return
     try:
         _record(head, options)

@@ -45,13 +45,14 @@ def _confirm(options: argparse.Namespace, output: Output) -> None:
 async def _is_stuck_ahead(client: "KeyClient", timeout_s: float | None) -> bool:
     """Nodes check this too, but the call may reach one of an older release."""
     from keycluster.client.errors import AccessDeniedException
-    from keycluster.cluster.cluster_time import CORRECTED_SINCE
+    from keycluster.cluster import features
 
     try:
         status = await client.node_status(timeout=timeout_s)
     except AccessDeniedException:
         return False
-    return (status.version or 1) < CORRECTED_SINCE and (status.cluster_time or 0) > time.time() + AHEAD_S_MAX
+    cannot_correct = (status.version or 1) < features.TIME_CORRECTION.since
+    return cannot_correct and (status.cluster_time or 0) > time.time() + AHEAD_S_MAX
 
 
 async def _pages(client: "KeyClient", timeout_s: float | None) -> "list[DescribeTimeResponse]":

@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cluster import features
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.wire.admin import NodeStatusResponse
 
-DRAINS_SINCE: Final = 3
-"""The first region version in which nodes deliver audit records on request, and before they are removed."""
 ASK_S_MAX: Final = 10.0
 STALLED_MAX: Final = 6
 """After this many requests in a row that leave no fewer records in the spool, delivery counts as stuck."""
@@ -58,7 +57,7 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
 
 def is_drained(status: "NodeStatusResponse", node: str) -> bool | None:
     """Whether the node has delivered all its audit records. None if the region's version doesn't track that."""
-    return node in status.audit_drained if (status.version or 0) >= DRAINS_SINCE else None
+    return node in status.audit_drained if (status.version or 0) >= features.AUDIT_DRAINS.since else None
 
 
 async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None:
@@ -73,7 +72,7 @@ async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None
             f"{node} is down, and isn't known to have drained its audit spool. Records that it hasn't delivered will "
             "be lost: usually those of its last five minutes"
         )
-    if member.version < DRAINS_SINCE:
+    if member.version < features.AUDIT_DRAINS.since:
         return Loss(
             f"{node} runs an older release, which doesn't drain its audit spool. The records of its last five minutes "
             "will be lost; upgrade it first to keep them"

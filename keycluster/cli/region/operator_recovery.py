@@ -18,6 +18,7 @@ from keycluster.cli.common.node_process import failure_of, open_node
 from keycluster.cli.common.node_setup import check_owner, config_and_environment, hardened
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.server_process import set_up_logging
+from keycluster.cluster import features
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
@@ -53,7 +54,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     node, close = open_node(config, environment=environment, hardening=hardening)
     try:
         view = node.member.consensus.view
-        if region_version(view) < RecoverAccessKey.since:
+        if region_version(view) < features.RESTORES.since:
             raise CommandFailed("the region can't do this before all of its nodes run this release")
         account = AccountId(options.account or _first_operators_account(view))
         access_key = generate_access_key(environment.entropy)

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.schema.audit.digests import AnnouncedFile, AnnounceFiles
 from keycluster.cluster.schema.region.records import region_version
@@ -75,7 +76,7 @@ class FileAnnouncer:
 
     async def tell(self) -> bool:
         """Proposes all pending announcements, and returns whether all were committed. Raises OSError."""
-        if region_version(self._consensus.view) < AnnounceFiles.since:
+        if region_version(self._consensus.view) < features.AUDIT_DIGESTS.since:
             return False
         async with self._turn:
             for name in await self._disk.run(partial(self._disk.list, self._folder)):

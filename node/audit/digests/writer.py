@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Entropy, ObjectStore, ObjectStoreFailed, ObjectTaken
@@ -25,7 +26,6 @@ from keycluster.cluster.schema.audit.digests import (
     AuditChainRecord,
     AuditFileRecord,
     BeginDigest,
-    CreateDigestKey,
     DigestRecord,
     EndDigest,
     load_audit_chain,
@@ -237,7 +237,7 @@ class DigestWriter:
 
     def _region(self) -> RegionRecord:
         region = load_region(self._consensus.view)
-        if region is None or region.version < CreateDigestKey.since:
+        if region is None or region.version < features.AUDIT_DIGESTS.since:
             raise _RetryLater("the region has no digests yet")
         return region
 

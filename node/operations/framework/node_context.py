@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, cast
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import is_root_by_default
 from keycluster.cluster.authorisation.policy import policy_for_handler
 from keycluster.cluster.authorisation.principal_names import with_current_arn
@@ -24,7 +25,6 @@ from keycluster.cluster.environment import Entropy
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
 from keycluster.cluster.schema.iam.sessions import is_revoked, is_session_token
 from keycluster.cluster.schema.key_stores.records import ConnectionState, KeyStoreRecord, key_store_row
 from keycluster.cluster.schema.keys.records import KeyRecord, key_row
@@ -288,7 +288,8 @@ class NodeContext:
         depends_on: tuple[Row, ...] = ()
         if is_session_token(record):
             depends_on = _REGION_ROW, (Table.IDENTITIES, record.identity.encode())
-            if self.region_record.version >= BY_ID_SINCE:  # Before that, `apply` accepts only the stored ARN.
+            if self.region_record.version >= features.CURRENT_ARNS.since:
+                # In older versions, `apply` accepts only the stored ARN.
                 record = with_current_arn(self.view, record)
         credential = Credential(record, secret)
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored)

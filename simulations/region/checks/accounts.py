@@ -4,12 +4,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.keys.grants import load_key_grants
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
 from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.schema.region.records import load_region
-from keycluster.cluster.state_machine.quotas import SINCE, in_blocks
+from keycluster.cluster.state_machine.quotas import in_blocks
 from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
 from keycluster.cluster.types import AccountId, KeyId
 
@@ -19,7 +20,7 @@ CHECKER: Final = "accounts"
 def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> None:
     """Compares each account's usage row with the rows that it owns. Skips rows that the region hasn't counted yet."""
     region = load_region(state)
-    if region is None or region.version < SINCE:
+    if region is None or region.version < features.ACCOUNT_QUOTAS.since:
         return
     keys, size = Counter[AccountId](), Counter[AccountId]()
     after: bytes | None = None

@@ -11,13 +11,14 @@ from typing import Any, Final
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, CommandMalformed, Outcome, decode_payload
 from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader, Table
-from keycluster.cluster.state_machine.audit.journal import SINCE, event_at, event_of
+from keycluster.cluster.state_machine.audit.journal import event_at, event_of
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
@@ -98,7 +99,7 @@ class AuditWatch:
         """Records the writes among entries that a node has applied. `version` is the node's region version
         afterwards."""
         rises = [entry.index for entry in entries if entry.kind is EntryKind.VERSION]
-        since = inf if version < SINCE else max(rises, default=0)
+        since = inf if version < features.AUDIT_JOURNAL.since else max(rises, default=0)
         for entry, outcome in zip(entries, outcomes, strict=True):
             if entry.kind is not EntryKind.COMMAND or outcome is None or outcome.error_code is not None:
                 continue

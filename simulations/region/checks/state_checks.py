@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, cast
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.leases.messages import DIGEST_MAC_BYTES
 from keycluster.cluster.raft.messages import Entry
@@ -28,7 +29,6 @@ from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.schema.region.members import MemberRole, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import generation_row
-from keycluster.cluster.state_machine.region.members import WITHOUT_WRAPS
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.processes.consensus_proxy import ConsensusProxy
@@ -152,7 +152,7 @@ class StateChecks:
     def _look_at_wraps(self, state: StateReader) -> None:
         """Checks that the upgrade deleted version 1's wrapped domain keys, before a rotation deletes them anyway."""
         wraps = len(state.scan(Table.WRAPS, prefix=generation_row(FIRST_GENERATION), limit=len(self.nodes)))
-        if region_version(state) >= WITHOUT_WRAPS and wraps:
+        if region_version(state) >= features.HYBRID_WRAPS.since and wraps:
             self.found(_WRAPS, f"all nodes are upgraded, and the state still has {wraps} wrapped domain keys")
 
     # The `NodeWatch` interface

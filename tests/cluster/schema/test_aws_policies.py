@@ -6,9 +6,10 @@ from fnmatch import fnmatchcase
 import pytest
 from moto.iam.aws_managed_policies import aws_managed_policies_data
 
+from keycluster.cluster import features
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.attachments import AttachUserPolicy
-from keycluster.cluster.schema.iam.aws_policies import BUILT_IN, OWN_READS, REVISED, REVISED_SINCE
+from keycluster.cluster.schema.iam.aws_policies import BUILT_IN, OWN_READS, REVISED
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.access import GetIdentityAccessRequest, GetKeyAccessRequest
@@ -47,11 +48,11 @@ def test_they_match_the_published_policies_except_for_the_listed_actions():
 
 @pytest.mark.parametrize("name", ["SecurityAudit", "ReadOnlyAccess"])
 def test_a_revised_policy_applies_once_the_version_rises(name):
-    region = PolicyRegion(version=REVISED_SINCE - 1)
+    region = PolicyRegion(version=features.REVISED_AWS_POLICIES.since - 1)
     auditor, request = region.user("auditor"), GetKeyAccessRequest(key_id=region.key())
     region.change(AttachUserPolicy("auditor", f"arn:aws:iam::aws:policy/{name}"))
     assert not region.may(auditor, request)
-    region.machine.apply_payload(encode_version(REVISED_SINCE), EntryKind.VERSION)
+    region.machine.apply_payload(encode_version(features.REVISED_AWS_POLICIES.since), EntryKind.VERSION)
     region.hear()
     assert region.may(auditor, request)
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import bucket_variables
 from keycluster.node.membership.admission import TOKEN_REFUSED
-from keycluster.node.membership.join_messages import PREVIEW_SINCE
 from keycluster.node.membership.joining import JoinFailed, join_region, preview_region
 from keycluster.node.membership.shared_settings import read_shared_settings
 from tests.support.node.region_on_disk import HOUR, RegionOnDisk, node_config
@@ -16,7 +16,7 @@ from tests.support.node.region_on_disk import HOUR, RegionOnDisk, node_config
 
 @pytest.fixture
 def region(tmp_path: Path) -> Iterator[RegionOnDisk]:
-    region = RegionOnDisk(tmp_path, version=PREVIEW_SINCE)
+    region = RegionOnDisk(tmp_path, version=features.JOIN_PREVIEW.since)
     yield region
     region.close()
 
@@ -47,7 +47,7 @@ async def test_a_preview_needs_a_valid_token_and_its_region(region: RegionOnDisk
 
 
 async def test_a_region_in_an_earlier_version_has_no_preview(tmp_path: Path) -> None:
-    region = RegionOnDisk(tmp_path, version=PREVIEW_SINCE - 1)
+    region = RegionOnDisk(tmp_path, version=features.JOIN_PREVIEW.since - 1)
     async with region.native_port() as address:
         assert (
             await preview_region(region.issue_token(address=address), node="n", environment=region.environment) is None

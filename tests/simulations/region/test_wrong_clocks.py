@@ -1,5 +1,7 @@
 """The scenario of a majority's wrong clocks finds nothing in this release, and finds the faults of region version 3."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -39,7 +41,7 @@ def test_the_standstill_of_version_3_is_found(monkeypatch):
     for module in (run, region, node, finish):  # So that the run doesn't end with an upgrade.
         monkeypatch.setattr(module, "THIS_RELEASE", VERSION_3)
     monkeypatch.setattr(finish, "KNOWN", VERSION_3.versions)
-    monkeypatch.setattr(run, "CORRECTED_SINCE", 3)
+    monkeypatch.setattr(run, "TIME_CORRECTION", replace(run.TIME_CORRECTION, since=3))
     assert any("cluster time is still ahead" in message for message in findings(FAST_CLOCKS_SEED))
 
 

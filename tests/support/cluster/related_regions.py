@@ -8,12 +8,12 @@ from itertools import combinations, count, permutations
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.keys.imports import GetParametersForImport, ImportKeyMaterial, Material
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion
 from keycluster.cluster.schema.keys.records import Refusal, load_key
 from keycluster.cluster.schema.keys.rotation import RotateKeyOnDemand
-from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import (
     SIGNING_KEY_BYTES,
     WRAP_KEY_BYTES,
@@ -182,11 +182,11 @@ class RelatedRegions(dict):
 
     def differs(self, name, other):
         """Whether a comparison would make `name` exchange the key."""
-        if self[name].region.version < roster.SINCE or not self.carries(name, other):
+        if self[name].region.version < features.ROSTERS.since or not self.carries(name, other):
             return False
         link, back = load_link(self[name].state, other), load_link(self[other].state, name)
         page = comparison.page_after(self[name].state, link, link.peer, "")
-        if self[other].region.version < roster.SINCE:
+        if self[other].region.version < features.ROSTERS.since:
             return bool(page.outdated)
         return bool(page.to_exchange(comparison.differences(self[other].state, back, back.peer, page.request)))
 

@@ -38,8 +38,9 @@ from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cli.region.setup.service import Users
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
+from keycluster.cluster import features
 from keycluster.cluster.environment import Disk, Environment, bucket_variables
-from keycluster.cluster.schema.region.public_address import SINCE, SetPublicAddress
+from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import NodeConfig, SealConfig, SealKind, load_config, read_toml
 from keycluster.node.data_directory import holds_node, is_unfinished
@@ -257,8 +258,13 @@ class _Setup:
         if not can_hand_out(options, json=output.json):
             message = "the recovery key's shares are shown only on a terminal: give --shares-to DIR"
             raise CommandFailed(message, status=2)
-        if plan.public_address is not None and (config.hold_version or SINCE) < SINCE:
-            raise CommandFailed(f"a public address needs region version {SINCE}, which hold_version prevents")
+        if (
+            plan.public_address is not None
+            and (config.hold_version or features.PUBLIC_ADDRESS.since) < features.PUBLIC_ADDRESS.since
+        ):
+            raise CommandFailed(
+                f"a public address needs region version {features.PUBLIC_ADDRESS.since}, which hold_version prevents"
+            )
         check_access_key(AccountId(options.account), generate_access_key(entropy))
         is_taken = any(map(os.path.lexists, (self._endpoints, self._endpoints.with_suffix(".ca.pem"))))
         if is_taken and not is_interrupted(config, account=options.account, endpoints=self._endpoints):

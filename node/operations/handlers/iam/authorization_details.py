@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.principal_names import current_arns
 from keycluster.cluster.policies import root
 from keycluster.cluster.schema.iam.aws_policies import is_aws_policy
@@ -24,7 +25,6 @@ from keycluster.cluster.schema.iam.organisations import load_membership
 from keycluster.cluster.schema.iam.services import service_of
 from keycluster.cluster.state_machine.iam.targets import Holder, holder_arn
 from keycluster.cluster.state_machine.keys.descriptions import unix_seconds
-from keycluster.cluster.state_machine.keys.last_use import ACCESS_KEYS_SINCE
 from keycluster.cluster.wire import access
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.analysis_pages import sender_now
@@ -73,7 +73,7 @@ def get_authorization_details(
         region=region.region,
         time=unix_seconds(sender_now(call).now),
         tracking_start_date=unix_seconds(region.uses_since) if region.uses_since else None,
-        tracks_access_keys=region.version >= ACCESS_KEYS_SINCE,
+        tracks_access_keys=region.version >= features.ACCESS_KEY_LAST_USE.since,
         organisation_id="" if membership is None else membership.organisation_id,
         organisation_path="" if membership is None else membership.full_path,
         service=service_of(node.view, account),

@@ -8,6 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
 from keycluster.cluster.environment import DialHttps
@@ -15,7 +16,6 @@ from keycluster.cluster.schema.commands import check_version
 from keycluster.cluster.schema.iam.issuers import (
     BEARER_TOKEN_CHARACTERS_MAX,
     CA_BYTES_MAX,
-    DISCOVERY_SINCE,
     DeregisterIssuer,
     DiscoveryRecord,
     IssuerRecord,
@@ -87,9 +87,8 @@ async def registration_command(
             raise ValidationException(f"Node {node.node} can't fetch the issuer's keys: {failure}") from None
     if request.replace is False:
         check_keeps_a_key(known, found.keys)
-        body = replace(
-            body, must_keep_a_key=version >= DISCOVERY_SINCE
-        )  # `apply` catches concurrent registrations too.
+        # `apply` catches concurrent registrations too.
+        body = replace(body, must_keep_a_key=version >= features.IDENTITY_PROVIDERS.since)
     return replace(body, keys=found.keys), found.skipped
 
 

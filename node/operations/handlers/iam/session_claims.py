@@ -6,7 +6,7 @@ reads no account's providers.
 
 from typing import Final
 
-from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE
+from keycluster.cluster import features
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.wire.access import CheckSessionClaimsRequest, CheckSessionClaimsResponse
 from keycluster.node.operations.framework.invocation import Handler, Invocation
@@ -15,7 +15,7 @@ from keycluster.node.operations.framework.invocation import Handler, Invocation
 def check_session_claims(call: Invocation, request: CheckSessionClaimsRequest) -> CheckSessionClaimsResponse:
     view = call.node.view
     return CheckSessionClaimsResponse(
-        sessions_have_claims=call.node.region_record.version >= SESSION_FACTS_SINCE,
+        sessions_have_claims=call.node.region_record.version >= features.SESSION_CONDITIONS.since,
         unregistered_issuers=tuple(
             name for name in request.issuers if view.get(Table.ISSUERS, f"https://{name}".encode()) is None
         ),

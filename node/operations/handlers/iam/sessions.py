@@ -6,13 +6,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.request_context import EFFECTS_SINCE
+from keycluster.cluster import features
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.identities import HOUR_S, Tags
 from keycluster.cluster.schema.iam.sessions import (
     NO_TERMS,
-    SINCE,
     TOKEN_SECONDS_DEFAULT,
     AssumeRole,
     AssumeRoleWithWebIdentity,
@@ -63,7 +62,7 @@ def assume_role(call: Invocation, request: sts.AssumeRoleRequest) -> AssumeRole:
 
 def _inherited_tags(call: Invocation) -> Tags:
     session = load_access_key(call.node.view, call.caller.access_key_id)
-    if session is None or call.node.region_record.version < EFFECTS_SINCE:
+    if session is None or call.node.region_record.version < features.IMPLICIT_TAG_CONDITIONS.since:
         return ()
     return (load_session_terms(call.node.view, session) or NO_TERMS).transitive_tags
 
@@ -146,7 +145,7 @@ def list_role_sessions(call: Invocation, request: access.ListRoleSessionsRequest
         call.authorise_on(f"arn:{region.partition}:iam::{account}:role/")
     else:
         role_id = find_role(call, request.role_name).unique_id
-    if region.version < SINCE:
+    if region.version < features.SESSION_REVOCATION.since:
         raise UnsupportedOperationException(
             "Listing sessions requires all nodes of the region to be upgraded: see `keycluster status`"
         )

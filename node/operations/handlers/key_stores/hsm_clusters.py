@@ -2,13 +2,10 @@
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
-from keycluster.cluster.schema.key_stores.hsm_clusters import (
-    ANCHOR_CHANGES_SINCE,
-    DeregisterHsmCluster,
-    RegisterHsmCluster,
-)
+from keycluster.cluster.schema.key_stores.hsm_clusters import DeregisterHsmCluster, RegisterHsmCluster
 from keycluster.cluster.schema.key_stores.records import (
     HsmRecord,
     hsm_cluster_row,
@@ -63,7 +60,7 @@ def register_hsm_cluster(call: Invocation, request: hsm_clusters.RegisterHsmClus
 def _replaced_anchor(call: Invocation, request: hsm_clusters.RegisterHsmClusterRequest) -> bytes:
     """Returns the registered trust anchor if the request may replace it, and otherwise b""."""
     known = load_hsm_cluster(call.node.view, call.caller.account, request.cluster_id)
-    if known is None or call.node.region_record.version < ANCHOR_CHANGES_SINCE:
+    if known is None or call.node.region_record.version < features.TRUST_ANCHOR_CHANGES.since:
         return b""
     link = request.link_certificate
     is_next = link is not None and succeeds(NextCa(request.trust_anchor, link), known.trust_anchor)

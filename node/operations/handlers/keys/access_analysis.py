@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.analysis.bounds import (
     KeyAnalysis,
     KnownRequest,
@@ -23,13 +24,7 @@ from keycluster.cluster.authorisation.analysis.bounds import (
 from keycluster.cluster.authorisation.analysis.candidates import Candidates, named_in
 from keycluster.cluster.authorisation.analysis.pages import Cell, LoadedPage, PageAnalysis, PageLoader, Row, decisions
 from keycluster.cluster.authorisation.denials import denial
-from keycluster.cluster.authorisation.policy import (
-    POLICIES_SINCE,
-    check_policy,
-    default_policy,
-    policy_for_handler,
-    policy_of,
-)
+from keycluster.cluster.authorisation.policy import check_policy, default_policy, policy_for_handler, policy_of
 from keycluster.cluster.authorisation.policy_problems import located, unsupported_character, warnings_of
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import (
@@ -176,7 +171,7 @@ def _read_proposal(text: str, key: KeyRecord, region: RegionRecord) -> Document 
     if problem := unsupported_character(text):
         return problem
     try:
-        if region.version < POLICIES_SINCE:
+        if region.version < features.KEY_POLICIES.since:
             check_policy(text, key.account, region.partition)
         document = read_policy(text, PolicyKind.KEY, SERVING.for_new_policy(), version=region.version)
         check_ordinary_cost(document)

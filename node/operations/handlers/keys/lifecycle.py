@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT, KeySpec
 from keycluster.cluster.schema import commands, limits
@@ -74,7 +75,7 @@ def _new_key_id(call: Invocation) -> KeyId:
     evenly distributed and don't reveal a key's age.
     """
     content, now = call.node.entropy.random_bytes(16), call.node.consensus.cluster_time()
-    if now is not None and call.node.region_record.version >= 3:
+    if now is not None and call.node.region_record.version >= features.TIME_IN_KEY_IDS.since:
         content = (now // MILLISECOND % 2**16).to_bytes(2, "big") + content[2:]
     return KeyId(str(uuid.UUID(bytes=content, version=4)))
 

@@ -2,7 +2,8 @@
 
 from typing import Final
 
-from keycluster.cluster.authorisation.policy import POLICIES_SINCE, POLICY_NAME, check_policy, default_policy
+from keycluster.cluster import features
+from keycluster.cluster.authorisation.policy import POLICY_NAME, check_policy, default_policy
 from keycluster.cluster.authorisation.principal_names import shown_policy
 from keycluster.cluster.authorisation.stored_policies import is_cheap_to_read, read_new_policy
 from keycluster.cluster.policies import PolicyKind
@@ -18,7 +19,7 @@ from keycluster.node.operations.handlers.pagination import Listing, position_of
 def check_new_policy(call: Invocation, policy: str) -> None:
     """Raises the errors that `apply` would raise for a policy, as far as they don't depend on the state."""
     region = call.node.region_record
-    if region.version < POLICIES_SINCE:
+    if region.version < features.KEY_POLICIES.since:
         check_policy(policy, call.caller.account, region.partition)
     elif not call.computed:  # Otherwise an earlier run of the handler has checked it.
 
@@ -34,7 +35,7 @@ def check_new_policy(call: Invocation, policy: str) -> None:
 def bypasses_lockout_check(call: Invocation, asked: bool | None) -> bool:
     """Returns the command's BypassPolicyLockoutSafetyCheck flag. Always False in region version 1, whose policies can't
     lock anybody out."""
-    return bool(asked) and call.node.region_record.version >= POLICIES_SINCE
+    return bool(asked) and call.node.region_record.version >= features.KEY_POLICIES.since
 
 
 def put_key_policy(call: Invocation, request: wire.PutKeyPolicyRequest) -> PutKeyPolicy:

@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import is_key_id, key_arn
 from keycluster.cluster.authorisation.sharing import owns_key
-from keycluster.cluster.policies.condition_keys import SESSION_FACTS_SINCE
 from keycluster.cluster.schema.commands import NOT_YET_TEXT
 from keycluster.cluster.schema.keys.records import KeyRecord, account_key_row, key_row
 from keycluster.cluster.schema.records import Table, decode_record
@@ -69,7 +69,7 @@ class _Progress:
 
 def get_resources(call: Invocation, request: GetResourcesRequest) -> GetResourcesResponse:
     # Older versions store statements for this action unchecked, and lack condition values that a Deny may test.
-    if call.node.region_record.version < SESSION_FACTS_SINCE:
+    if call.node.region_record.version < features.TAGGING_API.since:
         raise UnsupportedOperationException(NOT_YET_TEXT)
     authorised_once(call, None, call.authorise)
     node, listing = call.node, Listing(call.operation.name, call.caller)

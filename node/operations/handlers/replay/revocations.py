@@ -12,11 +12,12 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.iam.identities import BY_ID_SINCE, UNIQUE_ID_PATTERN, load_identity
+from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN, load_identity
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.replay.revocations import (
@@ -95,7 +96,11 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     body = replace(body, replaces=sha256(stored.text.encode()).digest())
     if narrowed is None:
         return replace(body, narrowed=stored.text)
-    return replace(body, narrowed=narrowed, rebinds=bool(stored.unique_ids) and region.version >= BY_ID_SINCE)
+    return replace(
+        body,
+        narrowed=narrowed,
+        rebinds=bool(stored.unique_ids) and region.version >= features.REPLAY_BY_UNIQUE_ID.since,
+    )
 
 
 def _later(view: StateReader, region: RegionRecord, text: str) -> BoundPolicy:

@@ -1,8 +1,8 @@
 """The region knows which members left without draining their audit spools."""
 
+from keycluster.cluster import features
 from keycluster.cluster.raft.messages import EntryKind, Membership, encode_version
 from keycluster.cluster.schema.audit.spools import (
-    SINCE,
     ForgetIncident,
     IncidentKind,
     ReportSpool,
@@ -17,7 +17,7 @@ from tests.support.cluster.member_commands import A, B, admit
 from tests.support.key_machine import KeyMachine, new_member
 
 
-def with_second_node(version: int = SINCE, *, has_joined: bool = True) -> KeyMachine:
+def with_second_node(version: int = features.AUDIT_DRAINS.since, *, has_joined: bool = True) -> KeyMachine:
     machine = KeyMachine()
     admit(machine, new_member("node-b", "az-2"))
     machine.apply_payload(encode_version(version), EntryKind.VERSION)

@@ -16,11 +16,11 @@ from uuid import UUID
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import seal_secret
 from keycluster.cluster.schema.key_stores.records import (
     AWS_CLOUDHSM,
-    SINCE,
     ConnectionState,
     HsmClusterRecord,
     HsmRecord,
@@ -60,7 +60,7 @@ class RegionWithStore(Region):
             HsmRecord(one.node, one.az, address, one.identity_key)
             for one, address in zip(cluster.members, relays, strict=True)
         ]
-        self.put(Table.REGION, ONLY_ROW, replace(self.context.region_record, version=SINCE))
+        self.put(Table.REGION, ONLY_ROW, replace(self.context.region_record, version=features.CUSTOM_KEY_STORES.since))
         self.add_store(STORE)
 
     def put(self, table: Table, key: bytes, record: Record | None) -> None:
