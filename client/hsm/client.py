@@ -16,6 +16,7 @@ from keycluster.client.hsm.connection import Connection, ConnectionLost
 from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
 from keycluster.client.hsm.members import KnownMembers
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import (
     FIRST_RELEASES,
     HSM_LINK_VERSION,
@@ -177,7 +178,7 @@ class HsmClient:
         """Generates a key in a token, and returns once it is in two AZs. `mechanisms` is CKA_ALLOWED_MECHANISMS."""
         return self._create(
             lambda _connection, creation: GenerateKey(creation, key_type, int(usage), attributes, tuple(mechanisms)),
-            link_version=3 if mechanisms else key_type.link_version,
+            link_version=hsm_features.ALLOWED_MECHANISMS.since if mechanisms else key_type.link_version,
         )
 
     def import_key(
@@ -196,7 +197,9 @@ class HsmClient:
             wrapped = wrap(connection.call(ReadImportKey(), timeout_s=GENERATE_S_MAX).key)
             return ImportWrappedKey(creation, key_type, int(usage), attributes, wrapped, public_key, tuple(mechanisms))
 
-        return self._create(request, link_version=3 if mechanisms else key_type.link_version)
+        return self._create(
+            request, link_version=hsm_features.ALLOWED_MECHANISMS.since if mechanisms else key_type.link_version
+        )
 
     def copy_key(
         self, name: bytes, usage: Usage, attributes: Attributes, *, mechanisms: Sequence[int] = ()
@@ -204,13 +207,14 @@ class HsmClient:
         """Copies a key that was created with CKA_COPYABLE. The copy may only have tighter restrictions."""
         return self._create(
             lambda _connection, creation: CopyKey(creation, name, int(usage), attributes, tuple(mechanisms)),
-            link_version=3,
+            link_version=hsm_features.KEY_COPIES.since,
         )
 
     def store(self, content_type: ContentType, content: bytes, attributes: Attributes) -> ObjectInfo:
         """Stores data, or a public key (SubjectPublicKeyInfo, DER) without its private key."""
         return self._create(
-            lambda _connection, creation: StoreObject(creation, attributes, content_type, content), link_version=3
+            lambda _connection, creation: StoreObject(creation, attributes, content_type, content),
+            link_version=hsm_features.DATA_OBJECTS.since,
         )
 
     def store_certificate(self, certificate: bytes, attributes: Attributes) -> ObjectInfo:
@@ -323,7 +327,12 @@ class HsmClient:
                 raise HsmRefusal(error.code, text, is_revoked=error.is_revoked) from None
             raise
 
-    def _create(self, build: Callable[[Connection, Creation], HsmRequest], *, link_version: int = 2) -> ObjectInfo:
+    def _create(
+        self,
+        build: Callable[[Connection, Creation], HsmRequest],
+        *,
+        link_version: int = hsm_features.APPLICATION_KEYS.since,
+    ) -> ObjectInfo:
         abandoned: list[Attempt] = []
 
         def send(connection: Connection, timeout_s: float) -> ObjectInfo:

@@ -22,8 +22,6 @@ MEMBERS_MAX: Final = 16
 """The maximum number of current members. Removed ones don't count."""
 MEMBERS_EVER_MAX: Final = 1_000
 """The maximum including removed members: each `Facts` response carries all their records in one frame of 1 MiB."""
-REVOCATIONS_SINCE: Final = 2
-"""The first link version that enforces revocations."""
 FACT_BYTES_MAX: Final = 65_536
 FACT_VERSION_MAX: Final = 2**63 - 1
 

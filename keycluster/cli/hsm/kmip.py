@@ -15,9 +15,10 @@ from keycluster.cli.common.text_files import read_bytes, read_text_file
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
-from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
+from keycluster.cluster.wire.hsm_facts import FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.facts import content_of
@@ -25,7 +26,6 @@ from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owne
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome, read_status
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.certificates import (
-    EXTRACTABLE_SINCE,
     ClientCertificate,
     is_revoked,
     issue,
@@ -155,7 +155,7 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
         if not options.force and serial not in names:
             raise CommandFailed(f"there is no certificate {serial}{unless_at(missing)}", hint=UNLISTED_HINT)
         async with officer.any_link() as link:
-            if (await read_status(link)).link_version < REVOCATIONS_SINCE:
+            if (await read_status(link)).link_version < hsm_features.KMIP_REVOCATIONS.since:
                 hint = "`keycluster hsm service-user delete kmip/NAME` shuts a client out at members of every release"
                 raise CommandFailed(f"nothing was revoked: {UPGRADE_TEXT}", hint=hint)
         return await officer.update(RevokeCertificate(serial))
@@ -191,13 +191,15 @@ async def check_may_restore(name: str, link: HsmLink) -> None:
 
     Raises CommandFailed if the HSM node runs an older release, which would accept the client's old certificates again.
     """
-    if (await read_status(link)).link_version < REVOCATIONS_SINCE:
+    if (await read_status(link)).link_version < hsm_features.KMIP_REVOCATIONS.since:
         raise CommandFailed(f"{name} can't be let in, because its old certificates would work again: {UPGRADE_TEXT}")
 
 
 async def _check_members_know_extractable_pairs(officer: Officer) -> None:
     statuses = {node: each for node, each in (await officer.statuses()).items() if isinstance(each, HsmStatus)}
-    if outdated := [node for node, status in statuses.items() if status.link_version < EXTRACTABLE_SINCE]:
+    if outdated := [
+        node for node, status in statuses.items() if status.link_version < hsm_features.EXTRACTABLE_KEY_PAIRS.since
+    ]:
         raise CommandFailed(f"extractable key pairs need release 0.4.0 or later: upgrade {', '.join(outdated)}")
 
 

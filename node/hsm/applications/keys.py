@@ -17,6 +17,7 @@ import trio
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, KEY_NAME_BYTES, Content, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import (
     OBJECTS_MAX,
@@ -231,7 +232,7 @@ class ApplicationKeys:
     async def store(self, account: Account, request: StoreObject) -> ObjectInfo:
         check_content(request.content_type, request.content)
         if request.content_type is not ContentType.CERTIFICATE:
-            await self._require_version_3("data objects and lone public keys")
+            await self._require_version(hsm_features.DATA_OBJECTS.since, "data objects and lone public keys")
 
         async def record() -> ObjectFact:
             now = self._clock.wall()
@@ -240,7 +241,7 @@ class ApplicationKeys:
         return await self._create(account, request.creation, request.attributes, record)
 
     async def copy(self, account: Account, request: CopyKey) -> ObjectInfo:
-        await self._require_version_3("copies of keys")
+        await self._require_version(hsm_features.KEY_COPIES.since, "copies of keys")
         await self._others.require_current("the key wasn't copied")  # A copy would outlive a deletion that it missed.
 
         async def record() -> ObjectFact:
@@ -255,13 +256,13 @@ class ApplicationKeys:
         check_usage(request.key_type, request.usage)
         check_mechanisms(request.key_type, request.mechanisms)
         await self._masking.require_for_new_key(Purpose.of(request.key_type))
-        if request.key_type.link_version >= 3:
-            await self._require_version_3(f"{request.key_type} keys")
+        if request.key_type.link_version >= hsm_features.MORE_KEY_TYPES.since:
+            await self._require_version(hsm_features.MORE_KEY_TYPES.since, f"{request.key_type} keys")
         if request.mechanisms:
-            await self._require_version_3("a list of allowed mechanisms")
+            await self._require_version(hsm_features.ALLOWED_MECHANISMS.since, "a list of allowed mechanisms")
 
-    async def _require_version_3(self, feature: str) -> None:
-        await require_version(self._sharing, self._others, feature, version=3)
+    async def _require_version(self, version: int, feature: str) -> None:
+        await require_version(self._sharing, self._others, feature, version=version)
 
     def _key_record(
         self, account: Account, key: MaskedKey, request: GenerateKey | ImportWrappedKey, *, is_imported: bool
@@ -470,7 +471,7 @@ class ApplicationKeys:
 
     async def _may_record_names(self) -> bool:
         try:
-            await self._require_version_3("the names of a share")
+            await self._require_version(hsm_features.SHARE_NAMES.since, "the names of a share")
         except HsmRefusal:
             return False
         return True
@@ -574,7 +575,7 @@ class ApplicationKeys:
         return tuple(option for option in UserOption if has_option(self._sharing.store, account, option))
 
     async def set_option(self, account: Account, option: UserOption, *, is_allowed: bool) -> Spread:
-        await self._require_version_3(f"the option {option}")
+        await self._require_version(hsm_features.USER_OPTIONS.since, f"the option {option}")
         name, content = option_record_name(account.name, option), UserOptionFact(account.generation, is_allowed)
         record = self._sign(FactKind.USER_OPTION, name, content)
         await self._sharing.learn([record])

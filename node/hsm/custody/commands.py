@@ -9,6 +9,7 @@ import msgspec
 from keycluster.cluster.environment import Clock, Entropy, WrapError
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_custody import (
     RECORD_NAME,
@@ -88,7 +89,7 @@ class CustodyCommands:
         return Custody(tuple(record for record in records if record is not None))
 
     async def _set_quorum(self, _client: ClientSession, request: SetQuorum, _request_id: bytes) -> Spread:
-        await require_version(self._state, self._others, "quorum approval")
+        await require_version(self._state, self._others, "quorum approval", version=hsm_features.QUORUM_APPROVAL.since)
         # A member without the record would accept commands under the old rules.
         reached = await self._others.ask(TakeFacts((), self._state.chain.id), Taken)
         if silent := sorted(self._state.others().keys() - reached.keys()):
@@ -107,7 +108,7 @@ class CustodyCommands:
         fact = request.fact
         if (fact.kind, fact.name) != (FactKind.RECOVERY_KEY, RECORD_NAME):
             raise HsmRefusal(HsmCode.INVALID, "this is not a recovery key's record")
-        await require_version(self._state, self._others, "backups")
+        await require_version(self._state, self._others, "backups", version=hsm_features.BACKUPS.since)
         if not supersedes(fact, self._state.store.get(fact.kind, fact.name)):
             raise HsmRefusal(HsmCode.INVALID, "the cluster has a newer recovery key")
         if refused := (await self._state.learn([fact])).refused:

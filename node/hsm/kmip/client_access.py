@@ -12,8 +12,9 @@ import msgspec
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, Fact, FactKind, RevocationFact
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
 from keycluster.node.hsm.custody.quorum import check_certificate
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.state.certificates import (
@@ -133,4 +134,4 @@ class ClientAccess:
         members that old get no records."""
         if self._store.has_revocations:
             return ""
-        return await upgrade_advice(REVOCATIONS_SINCE, self._sharing, self._others)
+        return await upgrade_advice(hsm_features.KMIP_REVOCATIONS.since, self._sharing, self._others)

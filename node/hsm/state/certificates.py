@@ -41,7 +41,6 @@ EXTRACTABLE: Final = "+extractable"
 
 Members of an earlier link version reject such a name, so they never give that client a pair that it can't fetch.
 """
-EXTRACTABLE_SINCE: Final = 3
 
 Lookup = Callable[[FactKind, bytes], Fact | None]
 

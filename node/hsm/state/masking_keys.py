@@ -10,6 +10,7 @@ from typing import Final
 import trio
 
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import Content, Done, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import MaskingState, OfferMaskingKeys, ReadMaskingState, TakeMaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version, upgrade_advice
@@ -21,7 +22,10 @@ from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId, P
 TRANSFER_S_MAX: Final = 120.0
 """Timeout for a member's token to generate a transport key or import the masking keys."""
 OTHER_SOURCE: Final = "the masking keys must come from"
-_FEATURES: Final = {Purpose.APPLICATIONS: ("application keys", 2), Purpose.HMAC: ("HMAC keys", 3)}
+_FEATURES: Final = {
+    Purpose.APPLICATIONS: ("application keys", hsm_features.APPLICATION_KEYS.since),
+    Purpose.HMAC: ("HMAC keys", hsm_features.HMAC_KEYS.since),
+}
 """The name and the first link version of each feature that needs its own masking keys."""
 
 
@@ -51,7 +55,8 @@ class MaskingKeys:
         if self._token.masking_generation < self._sharing.chain.generation:
             raise HsmRefusal(HsmCode.NOT_ENABLED, UNFINISHED_TEXT)
         purposes = [Purpose.APPLICATIONS]
-        if self._sharing.store.link_version >= 3 or not await upgrade_advice(3, self._sharing, self._others):
+        since = hsm_features.HMAC_KEYS.since
+        if self._sharing.store.link_version >= since or not await upgrade_advice(since, self._sharing, self._others):
             purposes.append(Purpose.HMAC)
         feature, version = _FEATURES[purposes[-1]]
         await require_version(self._sharing, self._others, feature, version=version)

@@ -51,7 +51,7 @@ async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerCon
     return "; ".join(advice)
 
 
-async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str, *, version: int = 2) -> None:
+async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str, *, version: int) -> None:
     """Raises `HsmRefusal` unless every member has this link version. Call it before storing a record that needs it.
 
     Once such a record exists, older members get no records, so there is nothing to check.

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Entropy, Network, TlsIdentity
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import (
@@ -260,7 +261,7 @@ class PeerConnections:
             await link.ask(Introduce(own), Done)
         except HsmRefusal as refusal:  # If this member was removed, the first poll will show that.
             is_outdated = refusal.code is HsmCode.INVALID  # Link version 1 doesn't support the request.
-            if is_outdated and self._sharing.store.link_version > 1:
+            if is_outdated and self._sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
                 raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT) from None
         try:
             while True:

@@ -11,6 +11,7 @@ from kmip.core import enums
 
 from keycluster.cli.hsm import kmip_connection, kmip_keys
 from keycluster.cli.main import main
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
 from keycluster.node.hsm.kmip import life
 from keycluster.node.hsm.kmip.ttlv import ITEMS_MAX, MESSAGE_BYTES_MAX
@@ -173,6 +174,6 @@ async def test_the_officer_allows_extractable_key_pairs(tmp_path, capsys, monkey
         listed = json.loads(await desk.run("kmip-cert", "list", *desk.officer, "--json"))["Certificates"]
         permitted = {each["Client"] for each in listed if each["ExtractableKeyPairs"]}
         assert permitted == {"kmip/barbican", "kmip/" + "b" * 47}
-        monkeypatch.setattr("keycluster.cli.hsm.kmip.EXTRACTABLE_SINCE", HSM_LINK_VERSION + 1)
+        monkeypatch.setattr(hsm_features, "EXTRACTABLE_KEY_PAIRS", hsm_features.LinkFeature(HSM_LINK_VERSION + 1, ""))
         assert "upgrade hsm-a, hsm-b" in await desk.issue("later", flag, status=1)
         assert not (tmp_path / "later").exists()

@@ -1,0 +1,30 @@
+"""The behaviour that depends on the link version of an HSM cluster's members.
+
+Code names the feature that it tests for, and never a number. To test whether a member can decode one kind of record or
+key, it uses the `link_version` of that `FactKind` or `KeyType`. Regions have their own list, `cluster/features.py`.
+"""
+
+from typing import Final, NamedTuple
+
+
+class LinkFeature(NamedTuple):
+    since: int
+    """The first link version that has the feature."""
+    summary: str
+
+
+INTRODUCTIONS: Final = LinkFeature(2, "A member sends its own record to another before it polls for records.")
+KMIP_REVOCATIONS: Final = LinkFeature(2, "Members reject KMIP client certificates that have been revoked.")
+APPLICATION_KEYS: Final = LinkFeature(2, "Crypto users have their own keys and certificates.")
+BACKUPS: Final = LinkFeature(2, "The officer can back up the cluster, encrypted to a recovery key.")
+QUORUM_APPROVAL: Final = LinkFeature(2, "The officer's commands can require the approval of a quorum.")
+
+HMAC_KEYS: Final = LinkFeature(3, "Crypto users can have HMAC keys, which have their own masking key.")
+MORE_KEY_TYPES: Final = LinkFeature(3, "Records can have the key types `secp256k1` and `hmac`.")
+ALLOWED_MECHANISMS: Final = LinkFeature(3, "An application key can be restricted to a list of PKCS #11 mechanisms.")
+KEY_COPIES: Final = LinkFeature(3, "A crypto user can copy its key, with the same or tighter restrictions.")
+DATA_OBJECTS: Final = LinkFeature(3, "A crypto user can store data, and public keys without their private keys.")
+SHARE_NAMES: Final = LinkFeature(3, "A share records the label and id under which its recipient sees the key.")
+USER_OPTIONS: Final = LinkFeature(3, "The officer can turn options on and off for each crypto user.")
+EXTRACTABLE_KEY_PAIRS: Final = LinkFeature(3, "A KMIP client's certificate can make its new key pairs extractable.")
+ROTATION: Final = LinkFeature(3, "The officer can replace the tenant's CA and the masking keys.")
