@@ -227,7 +227,7 @@ custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
 # The programs that tests outside tests/integrations need. Each is unpacked from Debian's or Ubuntu's packages into its
 # own directory of the venv, which needs no root. SoftHSM2 is a PKCS #11 module, and OpenSC has pkcs11-tool.
 .PHONY: test-programs softhsm prometheus age iam-simulate
-test-programs: softhsm prometheus age
+test-programs: $(INSTALLED) softhsm prometheus age
 softhsm prometheus age: %: $(VENV)/%/.unpacked
 
 PACKAGES_softhsm := libsofthsm2 opensc opensc-pkcs11 libeac3
@@ -237,7 +237,7 @@ PACKAGES_age := age
 # With its own package lists, because a fresh machine has none.
 APT = apt-get -qq -o APT::Sandbox::User=$$(id -un) -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD/lists"
 
-$(VENV)/%/.unpacked: | $(INSTALLED)
+$(VENV)/%/.unpacked:
 	@rm -rf $(@D) && mkdir -p $(@D)/lists/partial
 	@cd $(@D) && $(APT) update && $(APT) download $(PACKAGES_$*) && rm -r lists || { \
 		echo "apt couldn't download $*. Install it with your system's own tools, and then run: touch $@"; \
