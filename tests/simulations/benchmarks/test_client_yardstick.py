@@ -5,7 +5,7 @@ import pytest
 from keycluster.simulations.benchmarks.client_yardstick import measure
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_both_clients_are_measured_on_one_server() -> None:
     """A run gives a rate for each client and their ratio. It lasts long enough for a client to attempt node discovery,
     which the server doesn't support."""

@@ -13,7 +13,7 @@ from keycluster.simulations.benchmarks.emulators import ONE_PROCESS, Emulator
 QUICKLY = ["bench", "--emulators", "--seconds", "0.2", "--rounds", "1"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_node_and_moto_are_measured_in_one_run(monkeypatch, capsys) -> None:
     missing = Emulator("other", "get it", lambda: None, {})
     monkeypatch.setattr(emulators, "EMULATORS", (emulators.EMULATORS[0], missing))
@@ -28,7 +28,7 @@ def test_a_node_and_moto_are_measured_in_one_run(monkeypatch, capsys) -> None:
     assert "other isn't installed: get it" in printed.err
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_emulator_that_does_not_start_is_one_line(monkeypatch, capsys) -> None:
     monkeypatch.setattr(emulators, "EMULATORS", (Emulator("other", "", lambda: [sys.executable, "-c", ""], {}),))
     assert main(QUICKLY) == 1

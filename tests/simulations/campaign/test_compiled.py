@@ -130,7 +130,7 @@ def test_many_runs_without_a_compiler_are_interpreted(cache: Path, monkeypatch: 
     assert "there is no there-is-no-such-compiler" in text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_worker_that_does_not_run_what_was_compiled_is_refused(tmp_path: Path) -> None:
     """Interpreted figures must not be reported as compiled ones. Here the directory has nothing to import."""
     spec = RunSpec(Simulator.CORE, 1, SECOND)

@@ -26,7 +26,7 @@ def run_toy(toy: str, spec: RunSpec) -> SeedReport:
     return done.report
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_failure_is_shrunk_drawn_and_there_again(toy: str, findings: Findings, spec: RunSpec, tmp_path: Path) -> None:
     """Shrinking leaves two faults of the expected kinds, and replaying the file gives its recorded trace."""
     report = run_toy(toy, replace(spec, seed=FAILS, time_ns=60 * SECOND))
@@ -61,7 +61,7 @@ def test_an_earlier_campaigns_files_go(toy: str, findings: Findings, spec: RunSp
     assert {path.name for path in tmp_path.iterdir()} == {"core-2.json"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_that_goes_another_way_is_told(toy: str, findings: Findings, spec: RunSpec) -> None:
     """If a run isn't deterministic, none of its findings can be trusted."""
     report = run_toy(toy, replace(spec, seed=STRAYS))
@@ -74,7 +74,7 @@ def test_a_run_that_goes_another_way_is_told(toy: str, findings: Findings, spec:
     assert "deterministic" in told[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_without_an_end_when_repeated_is_no_other_run(toy: str, spec: RunSpec, tmp_path: Path) -> None:
     """A timeout means a busy machine or a short limit, and says nothing about determinism."""
     findings = Findings(tmp_path, module=toy, workers=1, limit_s=1)

@@ -23,7 +23,7 @@ def jobs(spec: RunSpec, *seeds: int) -> list[Job]:
     return [Job(replace(spec, seed=seed)) for seed in seeds]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_seed_comes_out_once_whatever_its_run_does(toy: str, spec: RunSpec) -> None:
     """A run that dies, hangs or raises is a failure of its own seed, and affects no other."""
     seeds = [*range(1_010, 1_022), 3, 4]
@@ -101,7 +101,7 @@ def test_a_worker_ends_with_its_input(toy: str, spec: RunSpec) -> None:
     process.stdout.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_workers_start_does_not_count_against_its_first_run(toy, spec, tmp_path, monkeypatch) -> None:
     (tmp_path / "slow_start.py").write_text(f"import time\nfrom {toy} import SUPPORTED, run\ntime.sleep(1.5)\n")
     monkeypatch.syspath_prepend(tmp_path)

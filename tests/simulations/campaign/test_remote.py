@@ -48,7 +48,7 @@ def cluster(toy: str, told: Path, request: pytest.FixtureRequest) -> Iterator[di
         yield cluster
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(100)
 @pytest.mark.parametrize("cluster", [3, 0], indirect=True, ids=["given-to-another", "given-back"])
 def test_no_seed_is_lost_with_a_killed_worker(
@@ -98,7 +98,7 @@ def local_trace(toy: str, spec: RunSpec) -> str:
     return done.report.trace_sha256
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_run_that_kills_its_process_is_that_seeds_failure(
     cluster: distributed.LocalCluster, toy: str, spec: RunSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -265,7 +265,7 @@ def test_change_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch) -> 
     assert checkers_of(core) == {run.LIVENESS}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_rolled_back_disk_that_nobody_notices_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node on an old copy of its disk must stay out."""
     monkeypatch.setattr(OwnRecord, "check", lambda record, told, holds: None)

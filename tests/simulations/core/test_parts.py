@@ -204,7 +204,7 @@ def test_what_a_spec_says_changes_no_other_draw() -> None:
     assert draw_shape(drawn(spec, shape), SUPPORTED) == shape
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_speed_is_measured() -> None:
     """The figures are plausible, and the parts add up to the total."""
     speed = measure(seconds=1)

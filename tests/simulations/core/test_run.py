@@ -29,7 +29,7 @@ def reports() -> list[SeedReport]:
     return [run(spec(seed)) for seed in FIXED_SEEDS]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fixed_seeds_find_nothing(reports: list[SeedReport]) -> None:
     """No checker reports anything, and the runs did enough work to be checked."""
     assert [(report.spec.seed, report.failures) for report in reports if report.failures] == []
@@ -39,7 +39,7 @@ def test_fixed_seeds_find_nothing(reports: list[SeedReport]) -> None:
     assert operations["Use ok"] > 20 * len(reports)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
     """Runs must include failed elections, diverging logs, snapshots and lagging members, or they test little."""
     seen = sum((report.marks for report in reports), Counter[str]())
@@ -52,7 +52,7 @@ def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
     } <= set(seen)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fresh_seeds_find_nothing() -> None:
     """The seeds differ each time. A failure's message gives the seed that reproduces it."""
     first = int.from_bytes(os.urandom(4), "big")
@@ -60,7 +60,7 @@ def test_fresh_seeds_find_nothing() -> None:
         assert run(spec(seed)).failures == [], f"keycluster simulate --core --seed {seed} --time {TIME_NS // SECOND}"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", SUPPORTED)
 def test_kind_of_fault_happens(kind: FaultKind) -> None:
     """Each kind must take effect on its own for some seed, or it tests nothing."""
@@ -80,7 +80,7 @@ def test_run_with_kinds_of_another_simulator_has_no_faults() -> None:
     assert not run(spec(1, kinds=(FaultKind.DISK_FULL,), time_ns=SECOND)).faults
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_spec_that_names_everything_is_the_same_run() -> None:
     """Shrinking starts from the drawn spec."""
     for seed in (3, 7):
@@ -90,7 +90,7 @@ def test_spec_that_names_everything_is_the_same_run() -> None:
         assert report.drawn.faults
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_dropped_fault_leaves_the_others_their_draws() -> None:
     """Each fault of a shrunk schedule hits the same victims, as long as nothing else has changed by then."""
     drawn = run(spec(4)).drawn
@@ -105,7 +105,7 @@ def test_dropped_fault_leaves_the_others_their_draws() -> None:
     assert any(record.what == EventKind.FAULT for record in before)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_trace_given_changes_nothing() -> None:
     """A run that is repeated with tracing is the same run."""
     kept = Trace(keep=True)
@@ -123,7 +123,7 @@ def test_trace_given_changes_nothing() -> None:
     } <= seen
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_leaves_nothing_behind() -> None:
     """A worker does thousands of runs, so any leak would exhaust its memory."""
 
@@ -136,14 +136,14 @@ def test_run_leaves_nothing_behind() -> None:
     assert core_runs() == before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_seed_gives_the_same_trace_after_other_runs_in_the_process(reports: list[SeedReport]) -> None:
     """Nothing is carried over from one run to the next."""
     assert [run(spec(seed)).trace_sha256 for seed in (0, 11, 23)] == [reports[s].trace_sha256 for s in (0, 11, 23)]
     assert len({report.trace_sha256 for report in reports}) == len(reports)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_seed_gives_the_same_trace_in_any_process() -> None:
     """No set or hash order reaches the trace, for any PYTHONHASHSEED."""
     program = (

@@ -62,7 +62,7 @@ def stand_in() -> Iterator[Controls]:
         yield Controls(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_hunt_counts_seeds_until_found(bug: PlantedBug, stand_in: Controls) -> None:
     """Only a seed that fails with the patch and passes without it counts. One that gives no result doesn't."""
     found = hunt(bug, stand_in)
@@ -71,13 +71,13 @@ def test_hunt_counts_seeds_until_found(bug: PlantedBug, stand_in: Controls) -> N
     assert "short-second" in as_text(found)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_hunt_names_the_expected_checker_where_several_find(bug: PlantedBug, stand_in: Controls) -> None:
     """Another checker's earlier finding is only a consequence of the bug."""
     assert hunt(bug, stand_in).checker == "time"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedBug, stand_in: Controls) -> None:
     """A find by an unexpected checker isn't a success, and both counts show that."""
     found = hunt(replace(bug, checkers=("currency", "digests")), stand_in)
@@ -86,7 +86,7 @@ def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedB
     assert as_text(found).endswith("other, not currency or digests")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_main_ends_with_1_unless_all_are_found_as_expected(
     bug: PlantedBug, stand_in: Controls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,7 +99,7 @@ def test_main_ends_with_1_unless_all_are_found_as_expected(
         assert main([]) == status
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_seed_is_run_once_without_a_bug_for_all_hunts(bug: PlantedBug, stand_in: Controls) -> None:
     """A failed control run is cached too, so a later hunt gets the same result and doesn't hang."""
     first = hunt(bug, stand_in)
@@ -110,7 +110,7 @@ def test_a_seed_is_run_once_without_a_bug_for_all_hunts(bug: PlantedBug, stand_i
             stand_in.finds(bug.name, bug.spec(7, stand_in.original))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_hunt_ends_at_its_bound(bug: PlantedBug, stand_in: Controls) -> None:
     """It reports that three seeds weren't enough."""
     found = hunt(bug, stand_in, seeds_max=3)
@@ -119,7 +119,7 @@ def test_hunt_ends_at_its_bound(bug: PlantedBug, stand_in: Controls) -> None:
     assert "not in 3" in as_text(found)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_hunt_in_a_copy_that_does_not_run_is_no_result(bug: PlantedBug, stand_in: Controls) -> None:
     """The bug counts as neither found nor missed."""
     (stand_in.original / PACKAGE / "simulations" / "core" / "run.py").write_text("import nothing_of_that_name\n")
@@ -133,7 +133,7 @@ def test_unknown_name_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert "l2-not-noted" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", QUICK)
 def test_quick_bug_is_found(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     """It is found within its seed limit, by a checker that the patch names."""

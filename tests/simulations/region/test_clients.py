@@ -22,7 +22,7 @@ from tests.support.simulations.region.quiet_region import in_region
 CREATE = wire.CreateKeyRequest()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("aws", [False, True])
 def test_program_makes_a_key_and_uses_it_at_every_node(aws: bool) -> None:
     """It works through either API, in virtual time."""

@@ -26,7 +26,7 @@ def _report(seed: int) -> SeedReport:
     return run(RunSpec(Simulator.REGION, seed, SECOND, kinds=(), nodes=3, operations_per_s=5.0))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_that_knows_no_leader_must_not_hold_clients_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients can still reach a node that is cut off from its peers, and must make progress anyway."""
     monkeypatch.setattr(finish, "WAYS_TO_LOSE", ("strand",))
@@ -43,7 +43,7 @@ async def _demand_liveness_of_all(region: SimRegion, prove: finish.Prove) -> Non
     await finish.demand_liveness(nemesis, random.Random(1), prove=prove, kept=list(region.nodes.values()))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_write_is_tried_only_after_a_stopping_node_has_restarted() -> None:
     """The node still has its lease, but its restart would use up the time for the write."""
 
@@ -62,7 +62,7 @@ def test_write_is_tried_only_after_a_stopping_node_has_restarted() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("strict", "has_gap"), [(True, True), (True, False), (False, True)])
 def test_write_gets_more_time_only_if_a_strict_archive_has_a_gap(strict: bool, has_gap: bool) -> None:
     async def body(scene) -> None:
@@ -88,7 +88,7 @@ def _is_gone(region: SimRegion, name: NodeId) -> bool:
     return name not in region.rows()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_newcomer_is_not_given_up_before_the_others_are_back() -> None:
     """It knows nothing of the region yet and the other nodes are down, so it can't be declared stranded."""
 
@@ -121,7 +121,7 @@ def test_peace_waits_for_a_restart_that_has_just_begun() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
     """With 2, 3 and 1 voters per AZ, one in the first can't leave: the second AZ would hold a majority."""
 
@@ -142,7 +142,7 @@ def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
     assert in_region(body) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_whose_every_acquaintance_was_replaced_is_replaced_too() -> None:
     """No peer that it trusts is left to tell it the current members, so an operator has to replace it."""
 

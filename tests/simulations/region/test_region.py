@@ -21,7 +21,7 @@ from tests.support.simulations.region.quiet_region import in_region
 N3 = NodeId("n3")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_template_is_made_once_and_copied() -> None:
     """Each run changes its own copy, so setup is cheap."""
     shape = RegionShape(voters=3, learners=1)
@@ -44,7 +44,7 @@ def test_template_is_made_once_and_copied() -> None:
     assert min(took_s) < 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("shape", [RegionShape(1), RegionShape(5, azs=3), RegionShape(3, learners=2, azs=1)])
 def test_members_are_spread_over_the_azs(shape: RegionShape) -> None:
     """They have the roles that the shape specifies."""
@@ -54,7 +54,7 @@ def test_members_are_spread_over_the_azs(shape: RegionShape) -> None:
     assert set(template_of(shape).files) == {member.name for member in members}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_joins_and_is_removed() -> None:
     """It joins with a real token at a real server. A removed node exits by itself, which isn't a finding."""
 
@@ -71,7 +71,7 @@ def test_node_joins_and_is_removed() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_join_that_found_nobody_is_repeated_with_the_same_token() -> None:
     """The machine keeps its directory, and ids are never reused."""
 

@@ -28,7 +28,7 @@ def checkers(report: SeedReport) -> set[str]:
     return {failure.checker for failure in report.failures}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_without_faults_finds_nothing_and_does_something() -> None:
     """Clients are served on both planes."""
     report = run(spec(kinds=()))
@@ -40,7 +40,7 @@ def test_run_without_faults_finds_nothing_and_does_something() -> None:
     assert report.events > 100
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [1, 12, 34])
 def test_run_with_faults_finds_nothing(seed: int) -> None:
     """Uses a few fixed seeds. `make sim` runs new ones."""
@@ -71,7 +71,7 @@ print(run(RunSpec(Simulator.REGION, 7, 3_000_000_000, operations_per_s=5.0)).tra
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_is_the_same_in_any_process() -> None:
     """That holds with hundreds of tasks, and any string hashes."""
     found = {run(spec()).trace_sha256}
@@ -87,7 +87,7 @@ def test_run_is_the_same_in_any_process() -> None:
     assert len(found) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_leaves_logging_as_it_was() -> None:
     """The run captures the product's log lines only while it lasts."""
     before = structlog.get_config()
@@ -95,7 +95,7 @@ def test_run_leaves_logging_as_it_was() -> None:
     assert structlog.get_config() == before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_finds_a_node_that_serves_without_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """The internal check detects a serving node that hasn't applied all settled entries."""
     kinds = (FaultKind.PARTITION, FaultKind.PAUSE)
@@ -104,7 +104,7 @@ def test_run_finds_a_node_that_serves_without_a_lease(monkeypatch: pytest.Monkey
     assert "settled" in checkers(run(spec(time_s=6, kinds=kinds)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_finds_a_region_that_never_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Liveness: no node serves after the first leader is gone."""
     asked = spec(time_s=4, kinds=(FaultKind.CRASH_ALL,))
@@ -122,7 +122,7 @@ def test_run_finds_a_region_that_never_recovers(monkeypatch: pytest.MonkeyPatch)
     assert "liveness" in checkers(run(asked))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_failure_of_the_simulator_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is never raised, and never mistaken for a run without findings."""
 

@@ -64,7 +64,7 @@ def ran() -> Ran:
     return Ran()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_clients_do_a_little_of_everything(ran: Ran) -> None:
     """They use every node and both APIs, and get no response that contract 2 forbids."""
     done = Counter(call.operation for call in ran.history.calls if call.is_ok)
@@ -75,13 +75,13 @@ def test_clients_do_a_little_of_everything(ran: Ran) -> None:
     assert (ran.alive, ran.work.failures, check_currency(ran.history)) == (True, [], [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_nothing_is_in_doubt_without_faults(ran: Ran) -> None:
     """Only faults cause unknown outcomes. Without them, every call gets a response."""
     assert not [call.describe() for call in ran.history.calls if call.kind is OutcomeKind.UNKNOWN]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_last_look_asks_for_what_was_encrypted(ran: Ran) -> None:
     """It checks each key at each node, and ciphertexts from the whole run."""
     last = [call for call in ran.history.calls if call.client == "visitor"]
@@ -92,7 +92,7 @@ def test_last_look_asks_for_what_was_encrypted(ran: Ran) -> None:
     assert sum(call.operation == "Decrypt" for call in last) == 30
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_same_seed_asks_and_is_answered_the_same(ran: Ran) -> None:
     """The bytes are identical, with TLS, HTTP, logins and four concurrent programs."""
     again = Ran()
@@ -100,7 +100,7 @@ def test_same_seed_asks_and_is_answered_the_same(ran: Ran) -> None:
     assert list(again.history.to_json_lines()) == list(ran.history.to_json_lines())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_another_process_with_other_hashes_does_the_same(ran: Ran) -> None:
     """Nothing depends on the order of a set or on a hash."""
     code = f"import runpy; print(runpy.run_path({__file__!r})['Ran']().trace.sha256())"
@@ -109,7 +109,7 @@ def test_another_process_with_other_hashes_does_the_same(ran: Ran) -> None:
     assert said.stdout.split()[-1] == ran.trace.sha256()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_other_kinds_of_keys_are_used_refused_and_left_to_expire() -> None:
     ran = Ran(replace(PLAN, weights={**PLAN.weights, "key_kind": 60.0}), seconds=3.0, days=(8,))
     assert {
@@ -121,7 +121,7 @@ def test_other_kinds_of_keys_are_used_refused_and_left_to_expire() -> None:
     assert (check_all(ran.history), ran.work.failures, ran.found) == ([], [], [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_accounts_do_the_same_side_by_side() -> None:
     """They use the same alias names. Attempts on the other's keys are denied, and mislead no checker."""
     plan = replace(PLAN, accounts=2, aws_clients=2, weights={**PLAN.weights, "trespass": 10.0, "service": 0.0})
@@ -136,7 +136,7 @@ def test_accounts_do_the_same_side_by_side() -> None:
     assert (check_all(ran.history), ran.work.failures) == ([], [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_change_without_an_id_is_never_repeated() -> None:
     """The region couldn't tell such a retry from a second write."""
     plan = replace(PLAN, aws_clients=2, clients_without_ids=2, clients=3)
@@ -147,7 +147,7 @@ def test_change_without_an_id_is_never_repeated() -> None:
     assert check_all(ran.history) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_crowd_at_the_end_is_answered() -> None:
     """With more concurrent calls than a node accepts per connection, the client queues them and none is throttled."""
     ran = Ran(replace(PLAN, weights={**STEPS, "crowd": 0.001}), seconds=1.0)
@@ -156,7 +156,7 @@ def test_crowd_at_the_end_is_answered() -> None:
     assert {call.code for call in crowd} == {"NotFoundException"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_time_that_passes_ends_keys_and_rotates_others() -> None:
     """Deletion takes longer than any run, so clocks advance at the end and an operator confirms the jump. Each key is
     rotated once per period."""
@@ -179,7 +179,7 @@ def test_time_that_passes_ends_keys_and_rotates_others() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_services_are_let_in_and_thrown_out() -> None:
     """Each uses its AWS managed key at all nodes. The account can't use it, nor can the service without its role."""
     weights = {**dict.fromkeys(STEPS, 0.0), "create_key": 0.1, "service": 1.0}
@@ -193,7 +193,7 @@ def test_services_are_let_in_and_thrown_out() -> None:
     assert (check_all(ran.history), ran.work.failures, ran.found) == ([], [], [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_stop_waits_for_what_is_under_way() -> None:
     """When `stop` returns, every call has completed or timed out."""
 

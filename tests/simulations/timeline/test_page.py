@@ -100,7 +100,7 @@ def test_what_a_trace_says_is_text() -> None:
     assert any(nasty in data for data in page.texts["title"])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fifty_thousand_records_are_thinned() -> None:
     """Merged records are counted. Findings and their surroundings are never merged."""
     calls = 24_000
@@ -126,7 +126,7 @@ def test_fifty_thousand_records_are_thinned() -> None:
     assert "more</title>" in text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_calls_of_any_finding_stay_apart() -> None:
     """That includes the tenth finding, around which the drawing is as coarse as elsewhere."""
     records: list[tuple[int, str, str, tuple[Detail, ...]]] = [

@@ -135,7 +135,7 @@ def test_run_that_shows_nothing_is_a_finding() -> None:
     assert found(_history("CreateKey", "GenerateRandom", outcome=ok({})), hit) == [no_use]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_region_stands_it_and_nothing_is_left(tmp_path: Path) -> None:
     """Ten seconds of kills, pauses and cuts leave no violation and no process, and every call is in the history. The
     same check rejects a history in which a ciphertext decrypts wrongly."""
@@ -166,7 +166,7 @@ def _doctored(history: History) -> History:
     raise AssertionError("nothing was decrypted")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_interrupted_run_ends_what_it_started(tmp_path: Path) -> None:
     """After Ctrl-C its processes are gone, the results so far are kept, the effective faults are reported, and the run
     doesn't count as a failure."""
@@ -182,7 +182,7 @@ def test_interrupted_run_ends_what_it_started(tmp_path: Path) -> None:
     assert _running_in(folder) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_folder_that_dev_can_t_use_is_refused_in_one_line(tmp_path: Path) -> None:
     """The message includes `dev`'s own error."""
     folder = tmp_path / "region"
@@ -196,7 +196,7 @@ def test_folder_that_dev_can_t_use_is_refused_in_one_line(tmp_path: Path) -> Non
     assert said == ""
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["sealed-restart", "pause"])
 def test_killed_run_leaves_a_region_that_dev_can_start(tmp_path: Path, kind: str) -> None:
     """After SIGKILL while a node is paused or lacks its seal, the key file is in place and the node is gone."""
@@ -222,7 +222,7 @@ def test_killed_run_leaves_a_region_that_dev_can_start(tmp_path: Path, kind: str
         _wait_until(dev, (folder / "endpoints.json").exists)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
     """A `dev` that runs there keeps its endpoints file and everything else."""
     folder = tmp_path / "region"

@@ -321,7 +321,7 @@ def test_seeds_leave_different_steps_out() -> None:
     assert set(left_out) == set(STEPS) - set(ALWAYS)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_workload_on_real_nodes(tmp_path: Path) -> None:
     """Every operation runs through both APIs at every node, and gets no response that contract 2 forbids."""
     async with region_in_process(tmp_path) as region:

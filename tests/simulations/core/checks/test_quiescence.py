@@ -90,7 +90,7 @@ def reports_all_the_time(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FollowerLeases, "message", message_always)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("broken", "says"),
     [

@@ -79,7 +79,7 @@ FELT_LATER = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", FELT_LATER)
 def test_fault_counts_once_it_is_felt(core: CoreRun, kind: FaultKind) -> None:
     """A fault isn't counted when it is merely set up, and is never counted twice."""
@@ -89,7 +89,7 @@ def test_fault_counts_once_it_is_felt(core: CoreRun, kind: FaultKind) -> None:
     assert core.nemesis.counts == {kind.value: 1}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", FELT_LATER[:11])
 def test_fault_that_is_over_before_anybody_feels_it_never_counts(core: CoreRun, kind: FaultKind) -> None:
     """Later events don't count for it, even those of another fault of its kind."""
@@ -132,7 +132,7 @@ def test_writes_that_a_crash_takes_are_counted(core: CoreRun) -> None:
     assert core.storage.writes_lost == 1 + waiting
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_voter_restarts_before_it_is_asked(core: CoreRun) -> None:
     """It restarts less than E before a vote request, which it must then reject (L7)."""
     for seed in range(5):
@@ -144,7 +144,7 @@ def test_voter_restarts_before_it_is_asked(core: CoreRun) -> None:
     assert core.nemesis.counts["restart"] == 5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_old_leader_comes_back_when_the_next_one_leads(core: CoreRun) -> None:
     """It has entries that no other member has. By then the next leader has truncated its log, or is cut off too."""
     for seed in range(4):

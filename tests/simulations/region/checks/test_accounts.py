@@ -19,7 +19,7 @@ def found_in(machine: KeyMachine) -> list[str]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_only_a_wrong_charge_is_found() -> None:
     """Keys that aren't counted yet, or were created after the count, aren't reported."""
     machine = KeyMachine()

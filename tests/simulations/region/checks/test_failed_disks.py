@@ -34,13 +34,13 @@ def findings_after_failed_sync(*, excused: bool = True) -> list[str]:
     return in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_whose_sync_failed_ends_and_comes_back() -> None:
     """Its supervisor restarts it."""
     assert findings_after_failed_sync() == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_that_ends_by_a_failing_disk_has_an_excuse_only_if_it_fails() -> None:
     """If the disk didn't fail, the exit is a finding."""
     assert findings_after_failed_sync(excused=False) == ["endings"]

@@ -39,7 +39,7 @@ def test_missing_and_stale_rows_of_the_schedule_are_found() -> None:
     assert findings() == ["the schedule lacks the deletion", "the schedule has a stale rotation"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("announces", [True, False])
 def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async def forget(self, files) -> None:

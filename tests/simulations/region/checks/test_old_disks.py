@@ -53,7 +53,7 @@ def findings_of(*, is_older: bool) -> list[str]:
     return in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_that_is_told_of_what_it_lost_stops() -> None:
     """It is held back before it votes or serves, so there is no finding."""
     assert findings_of(is_older=True) == []
@@ -64,14 +64,14 @@ def test_node_whose_copy_lacks_nothing_goes_on() -> None:
     assert findings_of(is_older=False) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_node_that_does_not_listen_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is detected even though no committed entry is lost and no client can notice."""
     monkeypatch.setattr(Replica, "learn_known_of_me", lambda *_: None)
     assert findings_of(is_older=True) == ["witness"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [3, 4])
 def test_roll_back_puts_in_what_peers_can_tell(seed: int) -> None:
     """The nemesis uses copies that are old enough to detect. The node stops and is replaced."""

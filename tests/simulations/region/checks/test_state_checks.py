@@ -22,7 +22,7 @@ async def write(region: SimRegion) -> None:
     await region.operate("CreateAccessKey", account="123456789012")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_quiet_region_shows_nothing() -> None:
     """The checks did have entries, leaders and a settled index to examine."""
 

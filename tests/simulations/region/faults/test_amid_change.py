@@ -27,7 +27,7 @@ def kept_by(nemesis: Nemesis, seed: int) -> set[NodeId] | None:
     return None if kept is None else {node.name for node in kept}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_majority_is_kept_where_nothing_changes() -> None:
     """Any majority will do."""
 
@@ -67,7 +67,7 @@ def test_nobody_is_lost_where_all_who_are_whole_are_needed() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(6))
 def test_region_goes_on_amid_a_change_of_members(seed: int) -> None:
     """The change is at whatever stage the faults ended. The survivors serve, and a write succeeds."""

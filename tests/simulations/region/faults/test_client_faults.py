@@ -43,7 +43,7 @@ def run_with(kind: FaultKind, history: History) -> tuple[Nemesis, SimWorkload]:
     return ran[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_killed_programs_leave_calls_open_and_others_go_on() -> None:
     """Their calls get no response and may have been applied, which the checkers allow for."""
     history = History()

@@ -57,7 +57,7 @@ def leapt() -> Leapt:
     return Leapt()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leap_with_a_client_has_one_change_asked_for_again(leapt: Leapt) -> None:
     """The retries use the same id, at chosen nodes. Some writes were acknowledged before the jump."""
     assert leapt.counted == LEAPS
@@ -68,7 +68,7 @@ def test_leap_with_a_client_has_one_change_asked_for_again(leapt: Leapt) -> None
         assert sum(call.request_id == first.request_id for call in calls) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leap_moves_all_wall_clocks_and_no_other() -> None:
     """That includes the clocks of clients and of machines added later. A correct clock stays correct."""
 

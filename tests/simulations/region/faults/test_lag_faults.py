@@ -58,7 +58,7 @@ def lagged() -> Lagged:
     return Lagged()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_lag_has_one_change_asked_for_again_under_its_id(lagged: Lagged) -> None:
     """It is retried at the leader while the member may lack it, and then sent again as a separate write."""
     assert lagged.counted == FAULTS
@@ -67,7 +67,7 @@ def test_lag_has_one_change_asked_for_again_under_its_id(lagged: Lagged) -> None
         assert (len(ids), len(set(ids))) == (3, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_lag_asks_leader_and_member_in_turns_while_the_change_is_pending(lagged: Lagged) -> None:
     """The member's lease still lets it respond with the state from before the write."""
     for calls in lagged.lives():
@@ -77,7 +77,7 @@ def test_lag_asks_leader_and_member_in_turns_while_the_change_is_pending(lagged:
         assert len({call.node for call in reads}) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_change_waits_for_the_member_and_is_acted_on_by_it(lagged: Lagged) -> None:
     """The contract holds, although at least one write had to wait out the member's lease."""
     assert check_all(lagged.history) == []

@@ -38,7 +38,7 @@ def leader_of(region: SimRegion) -> SimNode:
     return leader
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leader_that_lost_a_row_is_replaced_and_the_others_go_on() -> None:
     """It supplies no snapshot, a restart reveals the damage, and the rest of the region has every row."""
 
@@ -57,7 +57,7 @@ def test_leader_that_lost_a_row_is_replaced_and_the_others_go_on() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leader_whose_snapshot_is_refused_looks_at_itself() -> None:
     """It runs on without the row, because its checksum reflects its writes, until a member rejects its snapshot.
 

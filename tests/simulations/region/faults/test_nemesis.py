@@ -52,13 +52,13 @@ async def write_on(region: SimRegion) -> None:
         await trio.sleep(0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_all_that_a_region_can_suffer_is_supported() -> None:
     """Each unsupported kind has a reason."""
     assert set(FaultKind) - set(SUPPORTED) == NOT_HERE
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "kind", [kind for kind in SUPPORTED if kind not in {FaultKind.REMOVE, *CLIENT_STRIKES, *LAG_STRIKES}]
 )
@@ -103,7 +103,7 @@ def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_removal_takes_none_that_is_needed() -> None:
     """With three voters none is removed, and with four one is."""
 
@@ -159,7 +159,7 @@ def test_disks_lose_data_one_at_a_time(seed: int) -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_left_out_fault_changes_no_other() -> None:
     """Each fault has its own random numbers, so that a schedule can be shrunk."""
 
@@ -209,7 +209,7 @@ def test_second_fault_of_a_disk_takes_no_excuse_back() -> None:
 TRAPS = (FaultKind.CRASH_AT_WRITE, FaultKind.CRASH_AT_STEP, FaultKind.PAUSE_BEFORE_OUTPUT)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", TRAPS)
 def test_trap_that_has_not_sprung_when_faults_end_never_does(kind: FaultKind) -> None:
     """Nor does it while a disk has lost data: all pending traps are disarmed. They had no effect, and don't count."""
@@ -227,7 +227,7 @@ def test_trap_that_has_not_sprung_when_faults_end_never_does(kind: FaultKind) ->
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", TRAPS)
 def test_trap_counts_when_it_springs(kind: FaultKind) -> None:
     """It counts once. A fault without an effect provides no coverage."""
@@ -300,7 +300,7 @@ FELT_LATER = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", FELT_LATER)
 def test_fault_that_is_over_before_anybody_feels_it_never_counts(kind: FaultKind) -> None:
     """Setting it up doesn't count either, and later events aren't attributed to it."""
@@ -335,7 +335,7 @@ def test_log_that_nothing_was_written_to_is_not_cut() -> None:
     in_region(body)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_full_disk_counts_once_a_write_was_refused() -> None:
     """It counts once, however many writes failed. A disk that rejected no write had no fault."""
 

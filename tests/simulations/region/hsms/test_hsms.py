@@ -26,7 +26,7 @@ def always_hsms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(STEPS, KEY_STORE, 20.0)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_without_faults_uses_keys_in_hsms() -> None:
     """The store is connected, disconnected and connected, and its keys are used."""
     report = run(replace(SPEC, kinds=()))
@@ -35,7 +35,7 @@ def test_run_without_faults_uses_keys_in_hsms() -> None:
     assert report.operations["ConnectCustomKeyStore ok"] > 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_with_faults_finds_nothing() -> None:
     """HSM nodes crash too, and one may be lost. The same seed gives the same run."""
     report = run(SPEC)
@@ -43,7 +43,7 @@ def test_run_with_faults_finds_nothing() -> None:
     assert run(SPEC).trace_sha256 == report.trace_sha256
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_key_with_one_copy_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bug: HSM nodes acknowledge a key as soon as they have it, while the others are mostly down."""
     monkeypatch.setattr(keys, "AZS_MIN", 1)
