@@ -6,14 +6,13 @@ import pytest
 
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, KeyMade, MakeKey
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
 NAME = b"0123456789abcdef"
 
 
 @pytest.mark.parametrize("kind", [TokenKind.PKCS11])
-@pytest.mark.skipif(not FULL, reason="makes many keys in tokens: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 async def test_a_member_lost_for_good_is_replaced(tmp_path: Path, kind: TokenKind) -> None:
     """A new member gets the masking key and all keys from the last one that lives, and goes on without it."""
     async with hsm_cluster(tmp_path, token_kind=kind) as cluster:

@@ -1,4 +1,4 @@
-"""HSM node processes are killed with SIGKILL during key creation. The long form uses SoftHSM2 if it is installed."""
+"""HSM node processes are killed with SIGKILL during key creation."""
 
 import signal
 from collections.abc import AsyncIterator
@@ -12,7 +12,6 @@ import trio
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey
 from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm_link import LinkLost
 from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
@@ -20,7 +19,14 @@ from tests.support.processes import ServerProcess, start_node
 
 KEYS = 200 if FULL else 20
 MADE_BETWEEN_KILLS = 15 if FULL else 8
-KIND = TokenKind.PKCS11 if FULL and softhsm.library() is not None else TokenKind.SOFTWARE
+
+pytestmark = pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(TokenKind.SOFTWARE, marks=pytest.mark.slow),
+        pytest.param(TokenKind.PKCS11, marks=pytest.mark.nightly),
+    ],
+)
 
 
 class Processes:
@@ -66,9 +72,9 @@ class Processes:
 
 
 @asynccontextmanager
-async def processes(folder: Path) -> AsyncIterator[Processes]:
+async def processes(folder: Path, kind: TokenKind) -> AsyncIterator[Processes]:
     """Two members in two AZs that serve."""
-    async with hsm_cluster(folder, token_kind=KIND) as cluster:
+    async with hsm_cluster(folder, token_kind=kind) as cluster:
         for place in (0, 1):
             await cluster.stop(place)
         running = Processes(cluster, folder)
@@ -82,14 +88,13 @@ async def processes(folder: Path) -> AsyncIterator[Processes]:
                 await running.end()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1_800 if FULL else 600)
-async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path) -> None:
+async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path, kind: TokenKind) -> None:
     """Members are killed while they make keys, and come back. Each key that was acknowledged works with either of them
     dead."""
     made: dict[bytes, bytes] = {}
     kills = 0
-    async with processes(tmp_path) as members:
+    async with processes(tmp_path, kind) as members:
         cluster, ready, done = members.cluster, trio.Event(), trio.Event()
 
         async def make_keys() -> None:
@@ -129,14 +134,13 @@ async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path) -> None:
                 answers = await link.ask_all([Decrypt(name, content, b"") for name, content in made.items()])
             assert [answer.content for answer in answers if isinstance(answer, Content)] == list(made)
     assert len(made) == KEYS
-    print(f"{KEYS} keys, {kills} kills, {KIND} tokens")
+    print(f"{KEYS} keys, {kills} kills, {kind} tokens")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
-async def test_a_member_that_hangs_holds_up_nobody_for_long(tmp_path: Path) -> None:
+async def test_a_member_that_hangs_holds_up_nobody_for_long(tmp_path: Path, kind: TokenKind) -> None:
     """Keys stay usable. Operations that need the other member fail until it responds again."""
-    async with processes(tmp_path) as members:
+    async with processes(tmp_path, kind) as members:
         async with members.cluster.link(0) as link:
             await link.ask(MakeKey(b"a key that works"), KeyMade)
             members.signal(1, signal.SIGSTOP)

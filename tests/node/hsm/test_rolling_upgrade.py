@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from kmip.pie.exceptions import KmipOperationFailure
 
-from tests.support.full import FULL
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client, create, get
 from tests.support.node.hsm.mixed_cluster import NEW, MixedCluster
 from tests.support.node.hsm.node_processes import CONFIG
@@ -19,7 +18,7 @@ from tests.support.waiting import wait_for
 DENIED = "PERMISSION_DENIED"
 
 
-@pytest.mark.skipif(not FULL, reason="forty processes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
     old = released_python("0.2.0")
@@ -97,7 +96,7 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         assert cluster.officer(NEW, "user", "create", "web")["Missing"] == []
 
 
-@pytest.mark.skipif(not FULL, reason="installs two releases: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
 def test_kmip_key_works_at_a_released_member_but_extractable_pairs_wait(tmp_path: Path, release: str) -> None:

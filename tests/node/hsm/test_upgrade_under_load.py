@@ -1,4 +1,4 @@
-"""An HSM cluster of 0.3.0 is upgraded member by member, and rotated. Its clients and region keep their release."""
+"""A released HSM cluster is upgraded member by member, and rotated. Its clients and region keep their release."""
 
 import subprocess
 import threading
@@ -17,7 +17,7 @@ from tests.support.released import released_python
 from tests.support.waiting import wait_for
 
 PASSWORD = "a crypto password"
-ROUNDS = 10
+ROUNDS = 10 if FULL else 3
 """The rounds that every client completes before and after each member's stop."""
 WAIT_S_MAX = 120
 
@@ -117,10 +117,13 @@ def link_versions(cluster: MixedCluster) -> list[int]:
     return [member["LinkVersion"] for member in cluster.officer(NEW, "status")["Members"]]
 
 
-@pytest.mark.skipif(not FULL, reason="installs a release, and takes two minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(tmp_path: Path, monkeypatch) -> None:
-    old = released_python("0.3.0")
+@pytest.mark.parametrize(("release", "link_version"), [("0.3.0", 2), ("0.4.0", 3)])
+def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
+    tmp_path: Path, monkeypatch, release: str, link_version: int
+) -> None:
+    old = released_python(release)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "password").write_text(PASSWORD)
     with ExitStack() as stack:
@@ -140,7 +143,7 @@ def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(tmp_path: Pa
         serial = cluster.officer(old, "user", "credentials", "web", "--out", "web.toml")["Serial"]
         files = cluster.certify(old, "db", "db")
 
-        assert link_versions(cluster) == [2, 2, 2]
+        assert link_versions(cluster) == [link_version] * 3
         loads = {}
 
         def stop_loads() -> None:

@@ -20,7 +20,6 @@ from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node import maintenance
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.key_stores import deletions
-from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.node.key_stores.registering import register
 from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
@@ -139,9 +138,7 @@ async def test_boto3_takes_a_store_through_its_life(tmp_path: Path, monkeypatch:
         assert (await other.ask("describe_custom_key_stores"))["CustomKeyStores"] == []
 
 
-@pytest.mark.skipif(
-    not FULL, reason="a process for each command; tests/region/test_hsm_nodes.py has fewer: KEYCLUSTER_TESTS=full"
-)
+@pytest.mark.nightly
 async def test_aws_cli_takes_a_store_through_its_life(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path / "hsm") as cluster, region_in_process(tmp_path) as region:
         await region.found("n0")

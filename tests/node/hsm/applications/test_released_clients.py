@@ -14,7 +14,6 @@ from keycluster.cluster.wire.hsm_applications import Attributes, ContentType
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Operation, Usage
 from keycluster.cluster.wire.pkcs11 import CKM
 from tests.support.client import pkcs11_application
-from tests.support.full import FULL
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.mixed_cluster import NEW, MixedCluster
 from tests.support.released import released_python
@@ -46,7 +45,7 @@ def find(template):
 """Calls the PKCS #11 library of the interpreter's release."""
 
 
-@pytest.mark.skipif(not FULL, reason="installs a release: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_new_rules_cover_old_keys_and_clients_and_new_kinds_wait_for_all_members(tmp_path: Path) -> None:
     old = released_python("0.3.0")

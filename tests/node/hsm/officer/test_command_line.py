@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.full import FULL
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
 from tests.support.processes import start_node
@@ -54,7 +53,7 @@ def test_an_officer_makes_a_cluster_and_ends_it(tmp_path: Path) -> None:
         assert officer(tmp_path, "zeroise", "--cluster", made["ClusterId"]) == {"Zeroised": ["a"], "Left": []}
 
 
-@pytest.mark.skipif(not FULL, reason="twenty processes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_an_officer_runs_a_cluster_from_the_command_line(tmp_path: Path) -> None:
     made = begin(tmp_path)

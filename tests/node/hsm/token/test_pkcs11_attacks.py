@@ -1,7 +1,7 @@
 """An attacker with the token's user PIN and every wrapped key gets no plaintext key (security.md, 15).
 
 Each attack runs twice: against the product's attributes, and with the attribute that stops it weakened. The second run
-must recover the key. For application keys it is part of the full run only.
+must recover the key. For application keys it is a nightly test.
 """
 
 import hmac
@@ -23,7 +23,6 @@ from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey, TokenEr
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets, make_token
 from keycluster.node.hsm.token.public_keys import pairwise_test
-from tests.support.full import FULL
 from tests.support.node.hsm.token import application_attacks, crypto_user
 from tests.support.node.hsm.token.tokens import SECRET, settings, shown_keys
 
@@ -163,11 +162,15 @@ def revealed_keys(attack, folder: Path, weakness: Callable[[], None] | None) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("attack", "weakness"), APPLICATION_ATTACKS, ids=lambda function: function.__name__)
-def test_the_tokens_user_reads_no_application_key(empty_token: Callable[[str], Path], attack, weakness) -> None:
+@pytest.mark.parametrize("attack", [attack for attack, _ in APPLICATION_ATTACKS])
+def test_the_tokens_user_reads_no_application_key(empty_token: Callable[[str], Path], attack) -> None:
     assert revealed_keys(attack, empty_token("strong"), None) == []
-    if FULL:  # This tests the attack, not the product, and doubles the time.
-        assert revealed_keys(attack, empty_token("weak"), weakness) == list(KEY_TYPES)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("attack", "weakness"), APPLICATION_ATTACKS, ids=lambda function: function.__name__)
+def test_each_attack_reads_application_keys_from_a_weakened_token(empty_token, attack, weakness) -> None:
+    assert revealed_keys(attack, empty_token("weak"), weakness) == list(KEY_TYPES)
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.hsm.token.pkcs11 import probe as probing
 from keycluster.node.hsm.token.pkcs11.probe import FEATURES, Need, Outcome, probe
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
-from tests.support.full import FULL
 from tests.support.node.hsm.token.tokens import SECRET, settings, softhsm_or_skip
 
 pytestmark = pytest.mark.slow
@@ -38,7 +37,7 @@ def test_softhsm_has_every_feature_and_its_temporary_token_is_removed(tmp_path) 
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.skipif(not FULL, reason="starts a dozen processes: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 def test_without_pins_nothing_passes_and_mistakes_get_one_line(softhsm_token, tmp_path) -> None:
     module = settings(softhsm_token)
     known = ("--module", module.path, "--variable", f"SOFTHSM2_CONF={module.variables['SOFTHSM2_CONF']}")
