@@ -3,10 +3,10 @@
 import json
 
 from keycluster.cli.main import main
-from keycluster.node.hsm import passwords
 from keycluster.node.key_stores import member_link
 from tests.support.health.patient import patient_region
 from tests.support.integrations.minio import minio_server, use_variables
+from tests.support.node.cheap_argon2 import use_cheap_argon2
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.key_stores.whole_nodes import create_store
 from tests.support.node.linked_regions import WEST, link, running_region
@@ -51,8 +51,7 @@ async def test_links(tmp_path):
 
 
 async def test_key_stores(tmp_path, monkeypatch):
-    monkeypatch.setattr(passwords, "ARGON2_ITERATIONS", 1)
-    monkeypatch.setattr(passwords, "ARGON2_MEMORY_KIB", 64)
+    use_cheap_argon2(monkeypatch)
     monkeypatch.setattr(member_link, "PAUSE_S_MAX", 0.2)
     async with hsm_cluster(tmp_path / "hsms") as cluster, patient_region(tmp_path, azs="ab") as patient:
         store = await create_store(patient.region, cluster)

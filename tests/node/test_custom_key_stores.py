@@ -6,7 +6,6 @@ import pytest
 import trio
 
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.hsm import passwords
 from keycluster.node.membership import version_raiser
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.key_stores.whole_nodes import ask, connect, create_store
@@ -18,8 +17,6 @@ IN_FLIGHT = 8  # At each node.
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 0.05)
-    monkeypatch.setattr(passwords, "ARGON2_ITERATIONS", 1)
-    monkeypatch.setattr(passwords, "ARGON2_MEMORY_KIB", 64)
 
 
 @pytest.mark.slow

@@ -3,8 +3,10 @@
 Nothing acknowledged is lost, and nothing whose revocation was acknowledged comes back. Both must be in two AZs when
 they are acknowledged, and afterwards the only excuse is the loss of their last holder.
 
-A seed fixes the sequence of steps. The members' own polling interleaves with them freely. `HSM_MODEL_SEEDS=50` runs
-more seeds. A new step is a method of `Model` with an entry in `WEIGHTS`; a new kind of item goes to `model_items.py`.
+A seed fixes the sequence of steps, which run in virtual time. One seed also runs on real sockets, where the members'
+own polling interleaves with them freely. `HSM_MODEL_SEEDS=50` runs more seeds.
+
+A new step is a method of `Model` with an entry in `WEIGHTS`; a new kind of item goes to `model_items.py`.
 """
 
 import os
@@ -67,6 +69,7 @@ from tests.support.node.hsm.rotations import isolated_at_adoption
 
 SEEDS = int(os.environ.get("HSM_MODEL_SEEDS", "30" if FULL else "3"))
 STEPS = 120
+REAL_STEPS = STEPS if FULL else 40
 LIVING_MAX = 4
 
 
@@ -529,13 +532,21 @@ WEIGHTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize(
+    ("seed", "steps"),
+    [
+        pytest.param(0, REAL_STEPS, id="real sockets"),
+        *(pytest.param(seed, STEPS, id=str(seed), marks=pytest.mark.virtual_time) for seed in range(SEEDS)),
+    ],
+)
 @pytest.mark.usefixtures("quick_polls")
-async def test_nothing_acknowledged_is_lost_and_nothing_revoked_comes_back(tmp_path: Path, seed: int) -> None:
+async def test_nothing_acknowledged_is_lost_and_nothing_revoked_comes_back(
+    tmp_path: Path, seed: int, steps: int
+) -> None:
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         model = Model(cluster, seed)
         await model.set_up()
-        for step in random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS):
+        for step in random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=steps):
             print(step.__name__)
             model.officer.member_records.clear()  # Between commands, the tenant's directory keeps only `members`.
             await step(model)

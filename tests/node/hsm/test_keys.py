@@ -20,6 +20,8 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.node.hsm_link import HsmLink
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
+pytestmark = pytest.mark.virtual_time
+
 NAME = b"0123456789abcdef"
 OTHER = b"fedcba9876543210"
 

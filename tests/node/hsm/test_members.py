@@ -32,13 +32,14 @@ from keycluster.node.hsm.state.record_store import StoreUpdate
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.support.ports import free_address
+from tests.support.node.hsm.virtual_time import unused_address
 
 NAME = b"0123456789abcdef"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("az", ["a", "c"])
+@pytest.mark.virtual_time
 async def test_a_lost_member_is_replaced_and_the_other_may_die(az: str, tmp_path: Path) -> None:
     """The new member gets the masking key and every key, so existing ciphertexts still decrypt and keys still encrypt.
     This also holds if it is in the lost member's AZ."""
@@ -58,6 +59,7 @@ async def test_a_lost_member_is_replaced_and_the_other_may_die(az: str, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_removed_member_destroys_its_keys_when_it_hears_of_it(tmp_path: Path) -> None:
     """Its name isn't given to another one."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
@@ -80,6 +82,7 @@ async def test_a_removed_member_destroys_its_keys_when_it_hears_of_it(tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_member_that_hears_nobody_waits_for_the_officer(tmp_path: Path) -> None:
     """It might use a key that was deleted meanwhile. Once the officer has removed the others, it serves alone."""
     async with hsm_cluster(tmp_path) as cluster:
@@ -100,6 +103,7 @@ async def test_a_member_that_hears_nobody_waits_for_the_officer(tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_member_of_unknown_version_is_reported_as_unreachable(tmp_path: Path) -> None:
     """It may run the newest release, so an upgrade alone is the wrong advice."""
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
@@ -110,6 +114,7 @@ async def test_a_member_of_unknown_version_is_reported_as_unreachable(tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_the_officer_destroys_all_keys(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         async with cluster.link(0) as link:
@@ -179,6 +184,7 @@ async def test_malformed_requests_end_one_connection_at_most(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_member_with_a_full_disk_refuses_changes_and_goes_on(tmp_path: Path) -> None:
     """It doesn't acknowledge writes that it can't store. Its existing keys still work."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(0) as link:
@@ -200,11 +206,12 @@ async def test_a_member_with_a_full_disk_refuses_changes_and_goes_on(tmp_path: P
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
     """The others find it there, and it finds them."""
     async with hsm_cluster(tmp_path) as cluster:
         await cluster.stop(1)
-        address = free_address()
+        address = unused_address()
         listener = replace(cluster.configs[1].link, listen=address, advertised=address)
         cluster.configs[1] = replace(cluster.configs[1], link=listener)
         cluster.members[1] = await join_cluster(cluster.configs[1], cluster.officer, environment=cluster.environment)
@@ -217,6 +224,7 @@ async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_what_was_cut_off_while_a_member_was_made_goes_on(tmp_path: Path) -> None:
     """Creation can be retried: for the first member until the officer records it, for others until they have the
     masking key."""
@@ -245,6 +253,7 @@ async def _cut_off(cluster: HsmCluster, joining: HsmConfig) -> None:
             await join_cluster(joining, cluster.officer, environment=cluster.environment)
 
 
+@pytest.mark.virtual_time
 async def test_a_join_goes_on_though_the_only_member_has_restarted(tmp_path: Path) -> None:
     """That member waits to hear from the new one, which needs the masking key from it first."""
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
@@ -258,6 +267,7 @@ async def test_a_join_goes_on_though_the_only_member_has_restarted(tmp_path: Pat
         await cluster.until_all_serve()
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_may_have_missed_something_makes_no_other(tmp_path: Path) -> None:
     """It would hear from the new one, and take that for having caught up."""
     async with hsm_cluster(tmp_path, azs=("a", "b")) as cluster:

@@ -89,6 +89,7 @@ async def processes(folder: Path, kind: TokenKind) -> AsyncIterator[Processes]:
 
 
 @pytest.mark.timeout(1_800 if FULL else 600)
+@pytest.mark.real_argon2
 async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path, kind: TokenKind) -> None:
     """Members are killed while they make keys, and come back. Each key that was acknowledged works with either of them
     dead."""
@@ -138,6 +139,7 @@ async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path, kind: TokenK
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.real_argon2
 async def test_a_member_that_hangs_holds_up_nobody_for_long(tmp_path: Path, kind: TokenKind) -> None:
     """Keys stay usable. Operations that need the other member fail until it responds again."""
     async with processes(tmp_path, kind) as members:

@@ -105,6 +105,7 @@ async def state_of(node, key):
 
 @pytest.mark.parametrize("password", [PASSWORD, "the fifth guess"], ids=["right", "wrong"])
 @pytest.mark.parametrize("update", ["deletion", "reset", "change"])
+@pytest.mark.virtual_time
 async def test_a_login_neither_undoes_nor_ignores_an_update_that_arrives_meanwhile(tmp_path, update, password):
     async with application_cluster(tmp_path) as cluster:
         a, b = (node.crypto_users for node in cluster.hsm.running.values())
@@ -125,6 +126,7 @@ async def test_a_login_neither_undoes_nor_ignores_an_update_that_arrives_meanwhi
         assert code is (HsmCode.USER_NOT_FOUND if update == "deletion" else HsmCode.WRONG_PASSWORD)
 
 
+@pytest.mark.virtual_time
 async def test_a_lockout_does_not_bring_back_a_service_user_that_is_deleted_meanwhile(tmp_path):
     async with hsm_cluster(tmp_path) as hsm:
         await hsm.officer.update(SetPassword("region", PASSWORD))
@@ -137,6 +139,7 @@ async def test_a_lockout_does_not_bring_back_a_service_user_that_is_deleted_mean
 
 
 @pytest.mark.parametrize("update", ["deletion", "reset", "change"])
+@pytest.mark.virtual_time
 async def test_a_lockout_at_a_cut_off_member_does_not_outrank_an_update(tmp_path, update):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         hsm = cluster.hsm
@@ -158,6 +161,7 @@ async def test_a_lockout_at_a_cut_off_member_does_not_outrank_an_update(tmp_path
         assert cut_off.find("web") == updated
 
 
+@pytest.mark.virtual_time
 async def test_kmip_destroys_a_token_key_wholly_at_a_cut_off_member_and_succeeds_once_that_is_durable(tmp_path):
     async with signing_cluster(tmp_path, azs=THREE) as (cluster, _):
         hsm, node = cluster.hsm, cluster.hsm.running[2]
@@ -175,6 +179,7 @@ async def test_kmip_destroys_a_token_key_wholly_at_a_cut_off_member_and_succeeds
 
 
 @pytest.mark.parametrize("event", ["activation", "destruction", "cancellation"])
+@pytest.mark.virtual_time
 async def test_kmip_completes_a_destruction_once_the_token_key_is_deleted(tmp_path, monkeypatch, event):
     async with signing_cluster(tmp_path) as (cluster, _):
         a, b = cluster.hsm.running.values()
@@ -196,6 +201,7 @@ async def test_kmip_completes_a_destruction_once_the_token_key_is_deleted(tmp_pa
         assert [await state_of(node, key) for node in (a, b)] == [State.DESTROYED] * 2
 
 
+@pytest.mark.virtual_time
 async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_have_them(tmp_path):
     async with application_cluster(tmp_path) as cluster:
         alice, bob = await cluster.user("alice"), await cluster.user("bob")
@@ -222,6 +228,7 @@ async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_hav
 
 
 @pytest.mark.parametrize("member", ["cut off", "lagging", "current"])
+@pytest.mark.virtual_time
 async def test_a_session_from_before_a_password_change_cannot_bring_the_old_password_back(
     tmp_path, monkeypatch, member
 ):
@@ -244,6 +251,7 @@ async def test_a_session_from_before_a_password_change_cannot_bring_the_old_pass
 
 
 @pytest.mark.parametrize("azs", ["ab", "abcd"])
+@pytest.mark.virtual_time
 async def test_a_password_stays_unchanged_at_a_member_that_may_have_missed_a_change(tmp_path, azs):
     async with application_cluster(tmp_path, azs=tuple(azs)) as cluster:
         hsm = cluster.hsm
@@ -255,6 +263,7 @@ async def test_a_password_stays_unchanged_at_a_member_that_may_have_missed_a_cha
         assert all(node.crypto_users.find("alice") == before for node in hsm.running.values())
 
 
+@pytest.mark.virtual_time
 async def test_a_key_is_not_copied_at_members_that_missed_its_deletion(tmp_path):
     async with application_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
         web = await cluster.user("web", places=[0])
@@ -268,6 +277,7 @@ async def test_a_key_is_not_copied_at_members_that_missed_its_deletion(tmp_path)
 
 
 @pytest.mark.parametrize("obstacle", ["disconnection", "failed write"])
+@pytest.mark.virtual_time
 async def test_guesses_are_limited_even_if_the_lockout_meets_an_obstacle(tmp_path, monkeypatch, obstacle):
     async with application_cluster(tmp_path) as cluster:
         web, users = await cluster.user("web", places=[0]), cluster.hsm.running[0].crypto_users
@@ -284,6 +294,7 @@ async def test_guesses_are_limited_even_if_the_lockout_meets_an_obstacle(tmp_pat
         assert await code_of(web.log_in("web", PASSWORD)) is HsmCode.USER_LOCKED
 
 
+@pytest.mark.virtual_time
 async def test_a_revocation_fails_over_from_a_member_that_is_cut_off(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         alice = await cluster.user("alice", places=[0])
@@ -293,6 +304,7 @@ async def test_a_revocation_fails_over_from_a_member_that_is_cut_off(tmp_path):
         assert not any(node.sharing.objects.by_name for node in cluster.hsm.running.values())
 
 
+@pytest.mark.virtual_time
 async def test_a_regions_deletion_needs_two_azs_but_its_password_change_does_not(tmp_path):
     async with hsm_cluster(tmp_path) as hsm, hsm.link(0) as region:
         await region.ask(MakeKey(KEY), KeyMade)
@@ -304,6 +316,7 @@ async def test_a_regions_deletion_needs_two_azs_but_its_password_change_does_not
         assert await region.ask(DeleteKey(KEY), Spread) == Spread()
 
 
+@pytest.mark.virtual_time
 async def test_kmip_says_revoked_or_destroyed_only_once_that_is_durable(tmp_path):
     async with kmip_cluster(tmp_path, azs=("a", "a2", "b")) as cluster:
         hsm, node = cluster.hsm, cluster.hsm.running[0]
@@ -324,6 +337,7 @@ async def test_kmip_says_revoked_or_destroyed_only_once_that_is_durable(tmp_path
         assert await reasons(node) == [ResultReason.ILLEGAL_OPERATION, ResultReason.PERMISSION_DENIED]
 
 
+@pytest.mark.virtual_time
 async def test_a_kmip_compromise_outlasts_a_deactivation_at_a_member_that_missed_it(tmp_path):
     async with kmip_cluster(tmp_path, azs=THREE) as cluster:
         hsm, (a, _, c) = cluster.hsm, cluster.hsm.running.values()
@@ -343,6 +357,7 @@ async def test_a_kmip_compromise_outlasts_a_deactivation_at_a_member_that_missed
 
 
 @pytest.mark.parametrize("revocation", ["user", "credentials", "key", "share"])
+@pytest.mark.virtual_time
 async def test_a_client_does_not_pass_over_a_member_that_knows_of_a_revocation(tmp_path, revocation):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         alice, bob = await cluster.user("alice", places=[0]), await cluster.user("bob", places=[0])
@@ -360,6 +375,7 @@ async def test_a_client_does_not_pass_over_a_member_that_knows_of_a_revocation(t
         assert await code_of(sign_and_verify(bob, key)) is not None
 
 
+@pytest.mark.virtual_time
 async def test_a_client_passes_over_a_member_that_has_not_heard_of_its_user_or_key(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         alice = await cluster.user("alice", places=[0])
@@ -375,6 +391,7 @@ async def test_a_client_passes_over_a_member_that_has_not_heard_of_its_user_or_k
 
 
 @pytest.mark.parametrize("has_quorum", [False, True])
+@pytest.mark.virtual_time
 async def test_the_officer_gives_members_that_are_cut_off_from_each_other_the_same_records(tmp_path, has_quorum):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         hsm, asked = cluster.hsm, []
@@ -395,6 +412,7 @@ async def test_the_officer_gives_members_that_are_cut_off_from_each_other_the_sa
             assert not await node.token.application_keys()
 
 
+@pytest.mark.virtual_time
 async def test_the_officer_can_revoke_what_only_another_partition_knows(tmp_path):
     async with application_cluster(tmp_path) as cluster:
         await cluster.hsm.cut(0, 1)
@@ -403,6 +421,7 @@ async def test_the_officer_can_revoke_what_only_another_partition_knows(tmp_path
         assert not any(node.crypto_users.names() for node in cluster.hsm.running.values())
 
 
+@pytest.mark.virtual_time
 async def test_the_officer_deletes_keys_that_were_created_on_either_side_of_a_partition(tmp_path):
     async with application_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
         hsm, asked = cluster.hsm, []
@@ -419,6 +438,7 @@ async def test_the_officer_deletes_keys_that_were_created_on_either_side_of_a_pa
             assert not await node.token.application_keys()
 
 
+@pytest.mark.virtual_time
 async def test_a_deletion_that_one_side_of_a_partition_refuses_changes_nothing(tmp_path):
     async with application_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
         hsm = cluster.hsm
@@ -444,6 +464,7 @@ async def test_a_deletion_that_one_side_of_a_partition_refuses_changes_nothing(t
         assert not any(node.sharing.objects.by_name for node in hsm.running.values())
 
 
+@pytest.mark.virtual_time
 async def test_the_officer_is_told_why_the_second_side_of_a_partition_refused(tmp_path):
     async with application_cluster(tmp_path) as cluster:
         hsm = cluster.hsm
@@ -458,6 +479,7 @@ async def test_the_officer_is_told_why_the_second_side_of_a_partition_refused(tm
         assert (outcome.missing, outcome.refusals) == (("hsm-b",), {"hsm-b": "the disk is full"})
 
 
+@pytest.mark.virtual_time
 async def test_the_officers_deletion_at_a_waiting_survivor_is_durable_once_the_lost_member_is_removed(tmp_path):
     async with application_cluster(tmp_path) as cluster:
         hsm = cluster.hsm
@@ -472,6 +494,7 @@ async def test_the_officers_deletion_at_a_waiting_survivor_is_durable_once_the_l
         assert await officer.update(DeleteCryptoUser("web")) == Outcome()
 
 
+@pytest.mark.virtual_time
 async def test_the_officer_can_relay_only_what_a_current_member_has_signed(tmp_path):
     async with hsm_cluster(tmp_path, azs=THREE) as hsm:
         removed, current = hsm.running[2].sharing, hsm.running[1].sharing
@@ -490,6 +513,7 @@ async def test_the_officer_can_relay_only_what_a_current_member_has_signed(tmp_p
         assert all(stored_quorum(node.sharing.store.get).threshold == 2 for node in hsm.running.values())
 
 
+@pytest.mark.virtual_time
 async def test_a_reset_at_a_member_that_missed_an_earlier_reset_revokes_the_sessions_in_between(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         await cluster.user("web")
@@ -501,6 +525,7 @@ async def test_a_reset_at_a_member_that_missed_an_earlier_reset_revokes_the_sess
         assert await code_of(new_key(web)) in (HsmCode.SESSION_REVOKED, HsmCode.WRONG_PASSWORD)
 
 
+@pytest.mark.virtual_time
 async def test_a_later_reset_at_a_member_that_missed_the_deletion_does_not_bring_the_user_back(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         await cluster.user("web")
@@ -513,6 +538,7 @@ async def test_a_later_reset_at_a_member_that_missed_the_deletion_does_not_bring
         await cluster.user("web", generation=2)
 
 
+@pytest.mark.virtual_time
 async def test_a_member_stops_serving_while_it_is_cut_off_for_longer_than_its_limit(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         hsm = cluster.hsm
@@ -541,6 +567,7 @@ async def test_a_member_stops_serving_while_it_is_cut_off_for_longer_than_its_li
         await sign_and_verify(pinned, key)
 
 
+@pytest.mark.virtual_time
 async def test_the_members_of_one_az_stop_serving_although_they_hear_each_other(tmp_path):
     """The officer may have removed both, after which hsm-b acknowledges revocations alone."""
     async with hsm_cluster(tmp_path, azs=()) as hsm:
@@ -568,6 +595,7 @@ async def test_members_accept_only_the_recorded_certificate(tmp_path):
         assert await code_of(logged_in(cluster, "web", 0)) is HsmCode.USER_NOT_FOUND
 
 
+@pytest.mark.virtual_time
 async def test_a_command_that_names_a_user_or_key_of_the_other_kind_changes_nothing(tmp_path):
     async with application_cluster(tmp_path) as cluster:
         key = await new_key(await cluster.user("web"))

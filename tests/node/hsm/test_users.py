@@ -20,6 +20,8 @@ from keycluster.node.hsm.users import FAILURES_MAX
 from keycluster.node.hsm_link import HsmLink
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def refusal(link: HsmLink, user: str, password: str) -> HsmCode:
     with pytest.raises(HsmRefusal) as refused:

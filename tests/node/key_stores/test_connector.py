@@ -1,24 +1,21 @@
 """Connecting a custom key store: every error of AWS's that can happen here, each with its real cause, and crashes."""
 
-import dataclasses
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import ByteStream, DialError, Network
 from keycluster.cluster.schema.key_stores.records import key_store_row
 from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_officer import DeleteUser
-from keycluster.node.system.environment import real_environment
-from tests.support.node.hsm import cluster_in_process
 from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
+
+pytestmark = pytest.mark.virtual_time
 
 OTHER_CLUSTER = "cluster-abcdefghijk"
 
@@ -138,44 +135,14 @@ async def test_hsm_that_missed_the_new_password_refuses_none(tmp_path: Path) -> 
                 assert refusal.value.code is HsmCode.NOT_READY
 
 
-class CutNetwork:
-    """A network that partitions the HSM nodes from each other, but not from their clients."""
-
-    def __init__(self, network: Network) -> None:
-        self._network = network
-        self._streams: list[ByteStream] = []
-        self.is_cut = False
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._network, name)
-
-    async def dial_peer(self, address: str, **how: Any) -> ByteStream:
-        if self.is_cut:
-            raise DialError(f"{address} is cut off")
-        self._streams.append(await self._network.dial_peer(address, **how))
-        return self._streams[-1]
-
-    async def cut(self) -> None:
-        self.is_cut = True
-        for stream in self._streams:
-            await stream.aclose()
-
-
 @pytest.mark.slow
-async def test_hsms_that_lost_each_other_all_get_the_new_password(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hsms_that_lost_each_other_all_get_the_new_password(tmp_path: Path) -> None:
     """The region reaches both, so it tells both. Otherwise one would refuse the region's nodes."""
-    environment = real_environment()
-    network = CutNetwork(environment.network)
-    cut = dataclasses.replace(environment, network=network)  # type: ignore[arg-type]  # It has what they use.
-    monkeypatch.setattr(cluster_in_process, "real_environment", lambda: cut)
     async with tenant_region(tmp_path) as region:
         store = region.create_store()
-        await network.cut()
+        await region.cluster.cut(0, 1)
         assert await region.connect(store) == ("CONNECTED", None)
         [password] = region.passwords(store)
-        region.cluster.environment = environment  # For the test's own links.
         for place in (0, 1):
             async with region.cluster.link(place, log_in=False, identity=region.identity(store)) as link:
                 await link.log_in(KMS_USER, password)

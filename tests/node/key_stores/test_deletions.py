@@ -52,6 +52,7 @@ async def keys_of(region: TenantRegion, place: int) -> set[bytes]:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_deletion_reaches_an_hsm_that_was_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deletions, "AGAIN_AFTER_S", 0.0)
     async with tenant_region(tmp_path) as region, trio.open_nursery() as nursery:
@@ -81,6 +82,7 @@ async def test_deletion_reaches_an_hsm_that_was_away(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_deletion_takes_effect_on_both_sides_of_a_partition(tmp_path: Path) -> None:
     async with tenant_region(tmp_path) as region, trio.open_nursery() as nursery:
         sessions = region.new_sessions()

@@ -82,6 +82,7 @@ async def hsm_keys(cluster: HsmCluster) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.real_argon2
 async def test_boto3_takes_a_store_through_its_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Creates, connects, uses, disconnects, reconnects, empties and deletes a store. Both nodes see each step."""
     for module in (maintenance, deletions):
@@ -139,6 +140,7 @@ async def test_boto3_takes_a_store_through_its_life(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.nightly
+@pytest.mark.real_argon2
 async def test_aws_cli_takes_a_store_through_its_life(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path / "hsm") as cluster, region_in_process(tmp_path) as region:
         await region.found("n0")

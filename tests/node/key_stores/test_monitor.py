@@ -18,8 +18,8 @@ from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
 from tests.support.applying_context import NODE
 from tests.support.node.hsm.custody import rotate
+from tests.support.node.hsm.virtual_time import unused_address
 from tests.support.node.key_stores.tenant_region import TenantRegion, are_ready, tenant_region
-from tests.support.ports import free_address
 
 
 class Monitored:
@@ -62,6 +62,7 @@ async def monitored(folder: Path):
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> None:
     async with monitored(tmp_path) as watched:
         cluster = watched.cluster
@@ -74,7 +75,7 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
             await watched.until_members(*living)
             await watched.until_ready(2)
         await cluster.stop(3)
-        config, address, officer = cluster.configs[3], free_address(), cluster.officer
+        config, address, officer = cluster.configs[3], unused_address(), cluster.officer
         link = dataclasses.replace(config.link, listen=address, advertised=address)
         await renew_member(dataclasses.replace(config, link=link), officer, environment=cluster.environment)
         cluster.members[3] = officer.members[-1]
@@ -115,6 +116,7 @@ async def test_the_region_follows_rotations_without_reconnecting(tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_state_and_status_show_an_outage_until_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keycluster.node.key_stores.member_link.PAUSE_S_MAX", 0.2)
     async with monitored(tmp_path) as watched:
@@ -141,6 +143,7 @@ async def test_state_and_status_show_an_outage_until_it_ends(tmp_path: Path, mon
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_region_of_version_2_stores_nothing_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keycluster.node.key_stores.monitor.region_version", lambda _view: 2)
     async with monitored(tmp_path) as watched:

@@ -65,6 +65,7 @@ class User:
 
 
 @pytest.mark.slow
+@pytest.mark.real_argon2
 async def test_store_is_connected_though_its_leader_is_lost_and_disconnected_at_all_nodes_at_once(
     tmp_path: Path,
 ) -> None:

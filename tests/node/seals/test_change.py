@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from keycluster.node.config import NodeConfig, SealConfig, SealKind, parse_config
-from keycluster.node.seals import sealing, source
+from keycluster.node.seals import source
 from keycluster.node.seals.change import change_seal
 from keycluster.node.seals.sealing import SEALED_NAME, SealError, open_secrets, write_secrets
 from keycluster.simulations.disk import CrashDisk, DiskGone
@@ -26,12 +26,6 @@ from tests.support.node.identity.seals import (
 FILE, DATA = Path("/machine/node.toml"), Path("/machine/data")
 OLD, NEW = b"the old passphrase", b"the new passphrase"
 KEY_FILE, PASSPHRASE = SealConfig(SealKind.KEY_FILE, Path("/stick/new.key")), SealConfig(SealKind.PASSPHRASE)
-
-
-@pytest.fixture(autouse=True)
-def cheap_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sealing, "ARGON2_MEMORY_KIB", 8)
-    monkeypatch.setattr(sealing, "ARGON2_LANES", 1)
 
 
 def configured(disk: CrashDisk) -> NodeConfig:

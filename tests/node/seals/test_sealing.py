@@ -272,6 +272,7 @@ def test_unfit_passphrases_are_refused_at_first(length: int) -> None:
         new_passphrase_seal(b"p" * length, entropy=ENTROPY)
 
 
+@pytest.mark.real_argon2
 def test_argon2_parameters_are_the_rfcs() -> None:
     """RFC 9106, section 4, second recommended option: m = 64 MiB, t = 3, p = 4, salt of 128 bits, 256 bits out."""
     seal = new_passphrase_seal(PASSPHRASE, entropy=ENTROPY)

@@ -48,7 +48,7 @@ from keycluster.node.hsm.state.log_files import read_frames
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
-from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS
+from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS, KINDS_WITH_NIGHTLY_PKCS11
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
@@ -67,7 +67,7 @@ async def hang(*_arguments: object) -> None:
     await trio.sleep_forever()
 
 
-@pytest.mark.parametrize("kind", TokenKind)
+@pytest.mark.parametrize("kind", KINDS_WITH_NIGHTLY_PKCS11)
 async def test_keys_work_at_a_member_that_joins_later_and_after_a_restart(tmp_path: Path, kind: TokenKind) -> None:
     async with application_cluster(tmp_path, token_kind=kind) as cluster:
         alice = await cluster.user("alice", places=[0])
@@ -183,6 +183,7 @@ async def test_only_the_owner_and_those_it_shares_with_use_a_key_and_every_use_i
     }
 
 
+@pytest.mark.virtual_time
 async def test_a_key_that_one_az_has_is_neither_visible_nor_kept(tmp_path: Path, monkeypatch) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice = await cluster.user("alice", places=[0])
@@ -207,12 +208,16 @@ async def test_a_key_that_one_az_has_is_neither_visible_nor_kept(tmp_path: Path,
         assert not await first.token.application_keys()
 
 
+@pytest.mark.virtual_time
 async def test_the_later_update_wins_after_a_partition(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         hsm, guest = cluster.hsm, Account("kmip/guest")
         one, other = (node.application_keys for node in hsm.running.values())
         kept, deleted = [
-            await one.generate(ALICE, GenerateKey(Creation(os.urandom(16)), KeyType.P256, Usage.SIGN, TLS))
+            await one.generate(
+                ALICE,
+                GenerateKey(Creation(cluster.hsm.environment.entropy.random_bytes(16)), KeyType.P256, Usage.SIGN, TLS),
+            )
             for _ in range(2)
         ]
         await hsm.cut(0, 1)
@@ -292,6 +297,7 @@ async def test_a_busy_user_delays_neither_other_users_nor_the_custom_key_store(t
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.virtual_time
 async def test_limits_and_pages(tmp_path: Path, monkeypatch) -> None:
     count = OBJECTS_PER_PAGE + 1
     monkeypatch.setattr("keycluster.node.hsm.applications.keys.OBJECTS_PER_USER_MAX", count)
@@ -308,6 +314,7 @@ async def test_limits_and_pages(tmp_path: Path, monkeypatch) -> None:
         assert await code_of(alice.share(keys[0].name, "kmip/db")) is HsmCode.LIMIT_EXCEEDED
 
 
+@pytest.mark.virtual_time
 async def test_only_one_member_generates_the_masking_keys(tmp_path: Path) -> None:
     async with application_cluster(tmp_path, azs=("a", "b", "c"), enable=False) as cluster:
         hsm = cluster.hsm

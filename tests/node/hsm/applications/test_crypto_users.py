@@ -51,6 +51,7 @@ async def test_many_clients_log_in_as_one_user_until_it_is_locked(tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_new_user_inherits_nothing_from_a_deleted_one_of_its_name(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice, bob = await cluster.user("alice"), await cluster.user("bob")
@@ -128,6 +129,7 @@ async def test_applications_leave_connections_for_each_other_and_for_regions(tmp
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_user_whose_updates_are_throttled_can_still_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

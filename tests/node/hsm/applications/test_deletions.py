@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 TLS = Attributes("tls", b"\1")
 
 
+@pytest.mark.virtual_time
 async def test_no_interface_gets_success_for_a_revocation_with_one_copy(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice, keys, kmip = await cluster.user("alice"), cluster.hsm.running[0].application_keys, Account("kmip/db")
@@ -53,6 +54,7 @@ async def test_the_advised_repetition_works(tmp_path: Path, capsys, user: str, v
         assert await run("0" * 32) == 1
 
 
+@pytest.mark.virtual_time
 async def test_a_key_that_is_being_generated_does_not_outlive_its_user(tmp_path: Path, monkeypatch) -> None:
     async with application_cluster(tmp_path) as cluster:
         web, node = await cluster.user("web", places=[0]), cluster.hsm.running[0]

@@ -154,6 +154,7 @@ async def test_no_mechanism_reaches_a_key_of_a_custom_key_store(tmp_path: Path, 
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_an_aes_key_has_one_family_unless_its_creator_or_the_officer_asks_for_both(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice, bob = await cluster.user("alice"), await cluster.user("bob")
@@ -200,6 +201,7 @@ async def test_pkcs1_decryption_needs_the_officers_option_at_creation_and_at_eac
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_only_the_owner_copies_a_key_and_the_copy_loosens_nothing(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice, bob = await cluster.user("alice"), await cluster.user("bob")
@@ -228,6 +230,7 @@ async def test_only_the_owner_copies_a_key_and_the_copy_loosens_nothing(tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_data_is_shown_only_to_its_owner_and_if_private_only_after_a_login(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice, bob = await cluster.user("alice"), await cluster.user("bob")

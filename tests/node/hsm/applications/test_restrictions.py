@@ -1,6 +1,5 @@
 """Members enforce CKA_DESTROYABLE, CKA_MODIFIABLE, CKA_COPYABLE and CKA_PRIVATE against a client that ignores them."""
 
-import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -72,6 +71,7 @@ def test_an_update_gives_up_no_restriction(old: Attributes, new: Attributes, err
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_only_the_officer_deletes_an_undestroyable_key_and_only_by_force(tmp_path: Path) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice = await cluster.user("alice")
@@ -101,6 +101,7 @@ async def test_only_the_officer_deletes_an_undestroyable_key_and_only_by_force(t
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
+@pytest.mark.virtual_time
 async def test_an_abandoned_attempt_deletes_no_undestroyable_key(tmp_path: Path) -> None:
     """A retry of the same creation gets the earlier key. The third member has never heard of it."""
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
@@ -109,7 +110,9 @@ async def test_an_abandoned_attempt_deletes_no_undestroyable_key(tmp_path: Path)
 
         def request(wanted, *nonces):
             abandoned = tuple(Attempt(nonce, "hsm-a") for nonce in nonces)
-            return GenerateKey(Creation(os.urandom(16), abandoned), KeyType.P256, Usage.SIGN, wanted)
+            return GenerateKey(
+                Creation(cluster.hsm.environment.entropy.random_bytes(16), abandoned), KeyType.P256, Usage.SIGN, wanted
+            )
 
         plain, protected = request(attributes()), request(PROTECTED)
         tightened = await first.generate(ALICE, plain)
@@ -130,11 +133,17 @@ async def test_an_abandoned_attempt_deletes_no_undestroyable_key(tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
 @pytest.mark.parametrize("ending", ["refusal", "cancellation", "completion"])
+@pytest.mark.virtual_time
 async def test_an_attempt_that_ends_late_leaves_the_key_that_a_later_one_completed(tmp_path: Path, ending) -> None:
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         alice = await cluster.user("alice", places=[1])
         first, second, _ = cluster.hsm.running.values()
-        tell, nonce, scope, completed = first.others.tell, os.urandom(16), trio.CancelScope(), []
+        tell, nonce, scope, completed = (
+            first.others.tell,
+            cluster.hsm.environment.entropy.random_bytes(16),
+            trio.CancelScope(),
+            [],
+        )
 
         def request(creation):
             return GenerateKey(creation, KeyType.P256, Usage.SIGN, PROTECTED)
@@ -144,7 +153,9 @@ async def test_an_attempt_that_ends_late_leaves_the_key_that_a_later_one_complet
             holders = await tell(records)
             abandoned = (Attempt(nonce, first.config.node),)
             completed.append(
-                await second.application_keys.generate(ALICE, request(Creation(os.urandom(16), abandoned)))
+                await second.application_keys.generate(
+                    ALICE, request(Creation(cluster.hsm.environment.entropy.random_bytes(16), abandoned))
+                )
             )
             await alice.set_attributes(completed[0].name, attributes("renamed", DESTROYABLE=False))
             if ending == "cancellation":
@@ -161,6 +172,7 @@ async def test_an_attempt_that_ends_late_leaves_the_key_that_a_later_one_complet
 
 
 @pytest.mark.parametrize("with_objects", [True, False])
+@pytest.mark.virtual_time
 async def test_a_users_deletion_checks_its_keys_after_waiting_for_logins(tmp_path: Path, with_objects) -> None:
     async with application_cluster(tmp_path) as cluster:
         alice, node = await cluster.user("alice", places=[0]), cluster.hsm.running[0]
@@ -178,6 +190,7 @@ async def test_a_users_deletion_checks_its_keys_after_waiting_for_logins(tmp_pat
         await sign_and_verify(alice, key)
 
 
+@pytest.mark.virtual_time
 async def test_a_new_restriction_is_acknowledged_only_once_every_member_has_it(tmp_path: Path, monkeypatch) -> None:
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         hsm, alice = cluster.hsm, await cluster.user("alice")
@@ -203,6 +216,7 @@ async def test_a_new_restriction_is_acknowledged_only_once_every_member_has_it(t
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
+@pytest.mark.virtual_time
 async def test_the_client_reports_a_refusal_that_had_an_effect(tmp_path: Path) -> None:
     """The cut-off member relabels the key. The others refuse to, because they know that it is deleted."""
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
@@ -217,6 +231,7 @@ async def test_the_client_reports_a_refusal_that_had_an_effect(tmp_path: Path) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("write_s", [0, 0.2])
+@pytest.mark.virtual_time
 async def test_of_two_concurrent_restrictions_the_lost_one_fails(tmp_path: Path, monkeypatch, write_s: float) -> None:
     """With a slow disk, the second member acknowledges the other restriction before it has written its own."""
     async with application_cluster(tmp_path) as cluster:
@@ -247,6 +262,7 @@ async def test_of_two_concurrent_restrictions_the_lost_one_fails(tmp_path: Path,
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_an_acknowledged_restriction_can_be_repeated_while_a_member_is_down(tmp_path: Path) -> None:
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         alice = await cluster.user("alice", places=[0])

@@ -30,6 +30,7 @@ from tests.support.node.hsm.applications import (
     application_cluster,
     sign_and_verify,
 )
+from tests.support.node.hsm.token.tokens import KINDS_WITH_NIGHTLY_PKCS11
 from tests.support.region.capture import Tap
 from tests.support.region.dug_out import Secrets, files_of
 
@@ -92,7 +93,7 @@ def plant_in_file(secrets: Secrets, path: Path) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", TokenKind)
+@pytest.mark.parametrize("kind", KINDS_WITH_NIGHTLY_PKCS11)
 async def test_the_scan_finds_no_key_but_a_planted_one(tmp_path: Path, kind: TokenKind, monkeypatch, capfd) -> None:
     """Generated keys can be extracted only from a software token, so with SoftHSM the scan is for the imported ones."""
     frames, feed = bytearray(), FrameSplitter.feed

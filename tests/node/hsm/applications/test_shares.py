@@ -17,7 +17,7 @@ from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.state.objects import Account
 from tests.support.node.hsm.applications import application_cluster, certificate_of, code_of, sign_and_verify
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
 WEB, MALLORY = Account("web", 1), Account("mallory", 1)
 CA = Attributes("ca", b"\1")

@@ -46,7 +46,6 @@ def hsm(tmp_path, monkeypatch, capsys):
     """Runs `keycluster hsm …` in a thread, and returns all that was printed meanwhile."""
     monkeypatch.setattr("keycluster.cli.hsm.hsm_commands.hardened", lambda: None)
     monkeypatch.setattr("keycluster.cli.common.hsm_approvals.POLL_S", 0.02)
-    monkeypatch.setattr("keycluster.node.seals.sealing.ARGON2_MEMORY_KIB", 64)  # Each command derives a seal.
     monkeypatch.chdir(tmp_path)
     write("passphrase", "a long passphrase\n")
 

@@ -81,6 +81,7 @@ async def delayed_attempt(hsm, monkeypatch, saved):
     return delayed[0]
 
 
+@pytest.mark.virtual_time
 async def test_a_second_attempt_keeps_the_ca_key_and_the_member_of_the_first(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as hsm:
         saved = [hsm.tenant]
@@ -94,6 +95,7 @@ async def test_a_second_attempt_keeps_the_ca_key_and_the_member_of_the_first(tmp
         assert saved[-1].ca == hsm.running[0].sharing.chain.ca != hsm.tenant.ca
 
 
+@pytest.mark.virtual_time
 async def test_an_attempt_that_takes_effect_late_does_not_undo_a_removal(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         saved = [hsm.tenant]
@@ -108,6 +110,7 @@ async def test_an_attempt_that_takes_effect_late_does_not_undo_a_removal(tmp_pat
         assert "hsm-c" not in hsm.running[0].sharing.azs()
 
 
+@pytest.mark.virtual_time
 async def test_nobody_joins_while_an_attempt_is_pending(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as hsm:
         saved = [hsm.tenant]
@@ -121,6 +124,7 @@ async def test_nobody_joins_while_an_attempt_is_pending(tmp_path, monkeypatch):
         await join_cluster(hsm.config("c", "hsm-d"), officer, environment=hsm.environment)
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_has_missed_a_removal_distributes_no_masking_keys(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         async with hsm.link(0):
@@ -135,6 +139,7 @@ async def test_a_member_that_has_missed_a_removal_distributes_no_masking_keys(tm
         assert hsm.running[2].sharing.held_generation == 0
 
 
+@pytest.mark.virtual_time
 async def test_concurrent_attempts_never_split_the_cluster(tmp_path):
     async def attempt(members):
         officer = Officer(retired, members, environment=hsm.environment)
@@ -173,6 +178,7 @@ async def begin_and_stop_the_coordinator(hsm):
     return new
 
 
+@pytest.mark.virtual_time
 async def test_members_admit_nobody_and_begin_no_rotation_while_an_attempt_is_open(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         new = await begin_and_stop_the_coordinator(hsm)
@@ -190,6 +196,7 @@ async def test_members_admit_nobody_and_begin_no_rotation_while_an_attempt_is_op
         await hsm.add("a", name="hsm-d")
 
 
+@pytest.mark.virtual_time
 async def test_removing_the_coordinator_ends_its_attempt_once_no_member_can_have_it(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await begin_and_stop_the_coordinator(hsm)
@@ -206,6 +213,7 @@ async def test_removing_the_coordinator_ends_its_attempt_once_no_member_can_have
         await hsm.add("a", name="hsm-e")
 
 
+@pytest.mark.virtual_time
 async def test_a_member_does_not_adopt_a_rotation_from_a_peer_that_it_has_just_removed(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as hsm:
         request = await delayed_attempt(hsm, monkeypatch, [hsm.tenant])
@@ -214,6 +222,7 @@ async def test_a_member_does_not_adopt_a_rotation_from_a_peer_that_it_has_just_r
             await hsm.running[1].sharing.adopt([request.rotation, *request.members], sender="hsm-a")
 
 
+@pytest.mark.virtual_time
 async def test_an_attempt_fails_and_is_closed_if_a_peer_has_changed_the_members(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         request, officer = await delayed_attempt(hsm, monkeypatch, [hsm.tenant]), hsm.officer
@@ -240,6 +249,7 @@ async def test_an_attempt_fails_and_is_closed_if_a_peer_has_changed_the_members(
         assert not any(hsm.running[place].attempts.coordinators() for place in (0, 1))
 
 
+@pytest.mark.virtual_time
 async def test_the_officer_chooses_if_a_member_has_removed_all_that_have_the_new_ca(tmp_path):
     async with hsm_cluster(tmp_path) as hsm:
         saved, retired = [], hsm.officer
@@ -255,6 +265,7 @@ async def test_the_officer_chooses_if_a_member_has_removed_all_that_have_the_new
         assert (officer.tenant.ca, officer.members) == (hsm.tenant.ca, tuple(hsm.members))
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_joins_after_the_confirmation_stops_the_rotation(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         officer = hsm.officer
@@ -267,6 +278,7 @@ async def test_a_member_that_joins_after_the_confirmation_stops_the_rotation(tmp
             rotation._member_records(officer, plan, hsm.tenant)
 
 
+@pytest.mark.virtual_time
 async def test_a_member_can_neither_block_its_removal_nor_stay_unconfirmed_after_a_rotation(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await require_two_of_three(hsm)
@@ -286,6 +298,7 @@ async def test_a_member_can_neither_block_its_removal_nor_stay_unconfirmed_after
 
 
 @pytest.mark.parametrize("has_quorum", [False, True])
+@pytest.mark.virtual_time
 async def test_a_leaving_members_own_challenge_cannot_block_its_removal(tmp_path, has_quorum):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         if has_quorum:
@@ -300,6 +313,7 @@ async def test_a_leaving_members_own_challenge_cannot_block_its_removal(tmp_path
         assert [len(request.challenges) for request in asked] == [2] * has_quorum
 
 
+@pytest.mark.virtual_time
 async def test_a_coordinator_that_restarts_without_the_rotation_closes_its_attempt(tmp_path):
     async with hsm_cluster(tmp_path) as hsm:
         coordinator = hsm.running[0]
@@ -321,6 +335,7 @@ async def test_a_coordinator_that_restarts_without_the_rotation_closes_its_attem
 
 
 @pytest.mark.parametrize("is_absent", [False, True])
+@pytest.mark.virtual_time
 async def test_a_member_whose_removal_is_undone_gets_no_masking_keys(tmp_path, is_absent):
     """The removal is from another copy of the tenant directory, so the officer that continues doesn't know of it."""
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
@@ -347,7 +362,14 @@ async def test_a_member_whose_removal_is_undone_gets_no_masking_keys(tmp_path, i
         assert (progress.waiting, progress.set_aside) == ({}, {})
 
 
-@pytest.mark.parametrize("fate", ["joins again", "is removed", "loses its name"])
+@pytest.mark.parametrize(
+    "fate",
+    [
+        "joins again",
+        pytest.param("is removed", marks=pytest.mark.virtual_time),
+        pytest.param("loses its name", marks=pytest.mark.virtual_time),
+    ],
+)
 async def test_keys_of_a_member_that_joined_at_an_absent_one_can_be_kept(tmp_path, fate):
     async with hsm_cluster(tmp_path) as hsm:
         retired = hsm.tenant

@@ -100,6 +100,7 @@ def test_only_reads_are_exempt():
     assert others == {"RequestChallenge", "SubmitApprovals", "WrapMaskingKey", "RelayAccessRecords", "ContinueRotation"}
 
 
+@pytest.mark.virtual_time
 async def test_an_approval_covers_one_request_at_one_member(tmp_path):
     async with hsm_cluster(tmp_path) as cluster:
         await require_two_of_three(cluster)
@@ -142,6 +143,7 @@ async def test_an_approval_covers_one_request_at_one_member(tmp_path):
             assert "predates a restart" in str(await refusal(link, before_restart))
 
 
+@pytest.mark.virtual_time
 async def test_approvals_expire_and_end_with_their_quorum(tmp_path):
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
         await require_two_of_three(cluster)
@@ -169,6 +171,7 @@ async def test_approvals_expire_and_end_with_their_quorum(tmp_path):
         assert await send(cluster.officer, DELETE) == Spread()
 
 
+@pytest.mark.virtual_time
 async def test_members_join_move_and_leave_with_one_approval_each(tmp_path):
     async with hsm_cluster(tmp_path) as cluster:
         await cluster.stop(1)
@@ -208,6 +211,7 @@ async def test_members_join_move_and_leave_with_one_approval_each(tmp_path):
         ]
 
 
+@pytest.mark.virtual_time
 async def test_renew_introduces_a_member_to_one_that_missed_its_join(tmp_path):
     async with hsm_cluster(tmp_path) as cluster:
         await require_two_of_three(cluster)

@@ -92,6 +92,7 @@ from tests.support.node.hsm.rotations import (
     make_key,
     partition,
 )
+from tests.support.node.hsm.token.tokens import KINDS_WITH_NIGHTLY_PKCS11
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
@@ -106,7 +107,7 @@ def opens(backup, record):
     return False
 
 
-@pytest.mark.parametrize("kind", TokenKind)
+@pytest.mark.parametrize("kind", KINDS_WITH_NIGHTLY_PKCS11)
 async def test_an_earlier_backup_restores_its_keys_and_opens_no_later_one(tmp_path, kind):
     async with application_cluster(tmp_path, token_kind=kind) as cluster:
         hsm, web = cluster.hsm, await cluster.user("web")
@@ -162,6 +163,7 @@ async def test_the_retired_ca_has_no_rights(tmp_path):
         assert (await as_officer(hsm.officer, hsm.members[0], ChangeMember(record))).code is HsmCode.INVALID
 
 
+@pytest.mark.virtual_time
 async def test_a_member_cannot_plant_anything_for_the_rotation_that_removes_it(tmp_path):
     async with hsm_cluster(tmp_path, azs="abx") as hsm:
         honest, rogue = hsm.running[0], hsm.running[2]
@@ -326,6 +328,7 @@ def test_the_largest_rotation_fits_into_a_record():
 
 
 @pytest.mark.parametrize("keep", [True, False])
+@pytest.mark.virtual_time
 async def test_keys_that_an_absent_and_a_removed_member_acknowledged_await_the_officer(tmp_path, keep):
     async with application_cluster(tmp_path, azs="abcd") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web", places=[2])
@@ -399,7 +402,7 @@ async def test_a_member_that_missed_it_keeps_earlier_keys_but_no_hidden_credenti
         assert await valid_certificates(hsm.officer, now_s=0) == ()
 
 
-@pytest.mark.parametrize("killed", [0, 1])
+@pytest.mark.parametrize("killed", [0, pytest.param(1, marks=pytest.mark.virtual_time)])
 async def test_it_resumes_after_a_member_is_killed_while_another_is_down(tmp_path, killed):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         ciphertext = await make_key(hsm, EARLIER)
@@ -436,6 +439,7 @@ async def test_members_of_two_azs_must_not_miss_it(tmp_path):
         assert not await hsm.running[1].token.masking_keys()
 
 
+@pytest.mark.virtual_time
 async def test_it_needs_the_quorum_and_admits_nobody(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as hsm:
         await require_two_of_three(hsm)

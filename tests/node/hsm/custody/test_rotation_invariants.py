@@ -43,6 +43,7 @@ from tests.support.node.hsm.rotations import (
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
 
+@pytest.mark.virtual_time
 async def test_members_that_took_no_part_create_no_key_under_the_retired_masking_keys(tmp_path):
     async with application_cluster(tmp_path, azs="abc") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web", places=[2])
@@ -77,6 +78,7 @@ async def test_members_that_took_no_part_create_no_key_under_the_retired_masking
         assert [*map(masking_generation, hsm.running[0].sharing.keys[LATER].values())] == [1]
 
 
+@pytest.mark.virtual_time
 async def test_a_member_adopts_its_peers_rules_together_with_the_ca(tmp_path):
     async with application_cluster(tmp_path, azs="abc") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web")
@@ -169,6 +171,7 @@ async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation
             assert await decrypts(hsm, EARLIER, ciphertext, place)
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_took_part_does_not_learn_of_the_rotation_from_one_that_did_not(tmp_path):
     async with application_cluster(tmp_path, azs="abc") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web", places=[1])
@@ -188,6 +191,7 @@ async def test_a_member_that_took_part_does_not_learn_of_the_rotation_from_one_t
         await hsm.until(lambda: not any(key.name in node.sharing.objects.by_name for node in hsm.running.values()))
 
 
+@pytest.mark.virtual_time
 async def test_the_officer_lets_an_absent_member_pass_an_incomplete_rotation_on(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await hsm.stop(2)
@@ -208,6 +212,7 @@ async def test_the_officer_lets_an_absent_member_pass_an_incomplete_rotation_on(
         await hsm.until(lambda: all(LATER in node.sharing.keys for node in hsm.running.values()))
 
 
+@pytest.mark.virtual_time
 async def test_the_rotation_is_not_complete_while_a_member_awaits_a_removed_one(tmp_path, monkeypatch):
     for module in ("state.replicated_state", "officer.rotation"):
         monkeypatch.setattr(f"keycluster.node.hsm.{module}.AWAITED_S", 8.0)
@@ -231,6 +236,7 @@ async def test_the_rotation_is_not_complete_while_a_member_awaits_a_removed_one(
         assert not absent.may_keep_updates("hsm-b", retired)
 
 
+@pytest.mark.virtual_time
 async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):
     async with hsm_cluster(tmp_path, azs="abcd") as hsm:
         await set_a_key_aside(hsm)
@@ -242,6 +248,7 @@ async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):
 
 
 @pytest.mark.parametrize("checked", ["backup", "progress"])
+@pytest.mark.virtual_time
 async def test_a_member_that_is_cut_off_again_does_not_hold_up_the_rotation(tmp_path, checked):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await partition(hsm, [0, 1], [2])

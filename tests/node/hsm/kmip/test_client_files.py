@@ -35,6 +35,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.real_argon2
 def test_a_client_gets_its_files(tenant: list[str], tmp_path: Path) -> None:
     command = ["kmip-client", "payments/db1", *tenant, "--out", str(tmp_path / "db1"), "--json"]
     made = json.loads(run(*command).stdout)

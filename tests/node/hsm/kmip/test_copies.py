@@ -34,6 +34,7 @@ async def located(node: HsmNode) -> tuple:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_without_a_second_az_nothing_changes(tmp_path: Path) -> None:
     """The other member is first down, and then has a full disk."""
     async with kmip_cluster(tmp_path) as cluster:
@@ -57,6 +58,7 @@ async def test_without_a_second_az_nothing_changes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_an_object_stays_hidden_if_the_second_az_fails_during_the_write(tmp_path: Path) -> None:
     """It stays hidden after a restart and at another member of the same AZ. The retry gets that object."""
     async with kmip_cluster(tmp_path, azs=("a", "a2", "b")) as cluster:
@@ -86,6 +88,7 @@ async def test_an_object_stays_hidden_if_the_second_az_fails_during_the_write(tm
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_objects_are_created_after_the_keys_encryptions_are_used_up(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path, encryptions_max=4) as cluster:
         a, b = cluster.running.values()
@@ -99,6 +102,7 @@ async def test_objects_are_created_after_the_keys_encryptions_are_used_up(tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_copy_comes_with_the_key_that_opens_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """c is connected but hasn't polled since the first object, for which the cluster generated that key."""
     monkeypatch.setattr("keycluster.node.hsm.state.peer_connections.ASK_AGAIN_S", 600)

@@ -55,6 +55,7 @@ async def test_the_private_key_is_fetched_at_another_member(tmp_path, algorithm,
         assert not [path for path in tmp_path.rglob("*") if path.is_file() and material[-32:] in path.read_bytes()]
 
 
+@pytest.mark.virtual_time
 async def test_other_pairs_stay_in_the_tokens(tmp_path):
     async with signing_cluster(tmp_path) as (cluster, _):
         node, barbican = cluster.hsm.running[0], permitted_client(cluster)
@@ -71,6 +72,7 @@ async def test_other_pairs_stay_in_the_tokens(tmp_path):
 
 
 @pytest.mark.parametrize("half", ["private", "public"])
+@pytest.mark.virtual_time
 async def test_a_retry_completes_the_pair_but_not_for_a_client_without_the_permission(tmp_path, monkeypatch, half):
     async with signing_cluster(tmp_path) as (cluster, _):
         (node, other), barbican = cluster.hsm.running.values(), permitted_client(cluster)
@@ -91,6 +93,7 @@ async def test_a_retry_completes_the_pair_but_not_for_a_client_without_the_permi
 
 
 @pytest.mark.parametrize("operations", [None, ["create-key-pair"]])
+@pytest.mark.virtual_time
 async def test_officers_see_the_permission_and_earlier_releases_reject_it(tmp_path, operations):
     async with kmip_cluster(tmp_path, azs=("a", "b")) as cluster:
         der = permitted_client(cluster, operations).certificate.der

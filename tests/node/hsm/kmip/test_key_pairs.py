@@ -20,12 +20,13 @@ from keycluster.node.hsm.kmip.public_keys import load_private_key
 from keycluster.node.hsm.kmip.spec import KeyFormat, KeyPairAlgorithm, Operation, ResultReason, SignatureAlgorithm, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure, text
 from keycluster.node.hsm.officer.backup_client import fetch_backup
-from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
+from keycluster.node.hsm.token.interface import TokenFailed
 from tests.support.node.hsm.applications import code_of
 from tests.support.node.hsm.custody import lose_and_restore, set_recovery_key
 from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, in_thread, kmip_cluster, name, named
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, Mask, State, client, get, values
 from tests.support.node.hsm.kmip.token_keys import create_key_pair, signature_algorithm, signing_cluster
+from tests.support.node.hsm.token.tokens import KINDS_WITH_NIGHTLY_PKCS11
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +102,7 @@ def live_a_pairs_life(cluster, algorithm, bits, schemes):
         return private
 
 
-@pytest.mark.parametrize("kind", list(TokenKind))
+@pytest.mark.parametrize("kind", KINDS_WITH_NIGHTLY_PKCS11)
 async def test_a_key_pair_signs_at_both_members_until_it_is_destroyed(tmp_path, kind):
     async with signing_cluster(tmp_path, token_kind=kind) as (cluster, _):
         private = await in_thread(live_a_pairs_life, cluster, Algorithm.RSA, 2048, RSA_SCHEMES)
@@ -186,6 +187,7 @@ async def test_only_a_shared_key_is_usable_and_only_while_it_is_shared(tmp_path)
         assert await in_thread(get, files, port, f"{uid}.pub") == "ITEM_NOT_FOUND"
 
 
+@pytest.mark.virtual_time
 async def test_a_new_share_never_comes_first_and_a_client_can_remove_it(tmp_path):
     async with signing_cluster(tmp_path) as (cluster, applications):
         alice, node = await applications.user("alice"), cluster.hsm.running[0]
@@ -208,6 +210,7 @@ async def test_a_new_share_never_comes_first_and_a_client_can_remove_it(tmp_path
         assert await located(group) == uids[1:]
 
 
+@pytest.mark.virtual_time
 async def test_a_shared_aes_key_works_only_with_gcm(tmp_path):
     async with signing_cluster(tmp_path) as (cluster, applications):
         alice, node = await applications.user("alice"), cluster.hsm.running[0]
@@ -253,6 +256,7 @@ async def test_the_tokens_key_is_reachable_only_through_its_object(tmp_path):
         assert deleted.refusal.reason is ResultReason.ITEM_NOT_FOUND
 
 
+@pytest.mark.virtual_time
 async def test_a_key_pair_signs_after_a_restore(tmp_path):
     async with signing_cluster(tmp_path) as (cluster, _):
         hsm, data = cluster.hsm, octets(Tag.DATA, b"message")
@@ -284,6 +288,7 @@ async def test_a_refused_request_leaves_no_key(tmp_path):
         assert (await call(node, Operation.LOCATE)).payload == ()
 
 
+@pytest.mark.virtual_time
 async def test_a_member_whose_token_lacks_the_key_reports_a_temporary_failure(tmp_path, monkeypatch):
     async def fail(*_):
         raise TokenFailed("the device is full")
@@ -297,6 +302,7 @@ async def test_a_member_whose_token_lacks_the_key_reports_a_temporary_failure(tm
 
 
 @pytest.mark.parametrize("half", ["private", "public"])
+@pytest.mark.virtual_time
 async def test_a_retry_completes_a_pair_that_missed_the_second_az(tmp_path, monkeypatch, half):
     async with signing_cluster(tmp_path) as (cluster, _):
         node, other = cluster.hsm.running.values()

@@ -49,6 +49,7 @@ def use_as_reader(cluster, folder):
 
 
 @pytest.mark.slow
+@pytest.mark.real_argon2
 async def test_a_limited_client_gets_only_its_operations(tmp_path):
     async with kmip_cluster(tmp_path) as cluster:
         disk, entropy = cluster.hsm.environment.disk, cluster.hsm.environment.entropy

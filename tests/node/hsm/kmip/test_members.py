@@ -12,6 +12,7 @@ from keycluster.node.hsm.kmip.ttlv import Item, decode, enumeration, structure, 
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.full import FULL
 from tests.support.node.hsm.kmip.kmip_cluster import KmipCluster, attribute, create, kmip_cluster, named, request
+from tests.support.node.hsm.token.tokens import KINDS_WITH_NIGHTLY_PKCS11
 
 CLIENT = KmipClient("kmip/db", "db")
 ROUNDS = 200 if FULL else 10
@@ -29,9 +30,11 @@ async def state(cluster: KmipCluster, place: int, uid: Item) -> object:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
     """Once Destroy is acknowledged, concurrent updates at another member can't undo it."""
     destroyed = attribute("State", enumeration(0, State.DESTROYED))
+    acknowledged = 0
     async with kmip_cluster(tmp_path) as cluster:
         for _ in range(ROUNDS):
             operation, fields = create()
@@ -49,10 +52,12 @@ async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
                     nursery.start_soon(ask, cluster, 1, Operation.ADD_ATTRIBUTE, uid, added)
             if answers[0].refusal is None:
                 assert [await state(cluster, place, uid) for place in (0, 1)] == [destroyed] * 2
+                acknowledged += 1
+    assert acknowledged
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", TokenKind)
+@pytest.mark.parametrize("kind", KINDS_WITH_NIGHTLY_PKCS11)
 async def test_objects_outlive_restarts(tmp_path: Path, kind: TokenKind) -> None:
     """A member that was down catches up before it serves again."""
     async with kmip_cluster(tmp_path, token_kind=kind) as cluster:

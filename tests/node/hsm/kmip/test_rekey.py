@@ -41,6 +41,7 @@ async def test_the_replacement_takes_the_name_and_the_old_key_stays_readable(tmp
         assert [each.subject for each in await cluster.log(0) if each.operation == "KMIP Rekey"] == [f"{old} {new}"]
 
 
+@pytest.mark.virtual_time
 async def test_an_offset_moves_the_dates_and_protection_is_inherited(tmp_path):
     async with kmip_cluster(tmp_path) as cluster:
         node = cluster.hsm.running[0]
@@ -56,6 +57,7 @@ async def test_an_offset_moves_the_dates_and_protection_is_inherited(tmp_path):
 
 
 @pytest.mark.parametrize("lost", range(1, 5))
+@pytest.mark.virtual_time
 async def test_a_retry_completes_it_whichever_write_failed(tmp_path, monkeypatch, lost):
     async with kmip_cluster(tmp_path) as cluster:
         node, other = cluster.hsm.running.values()

@@ -15,6 +15,7 @@ from keycluster.node.hsm_link import LinkLost
 from keycluster.node.identity.pki import names_hosts
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster
+from tests.support.node.hsm.virtual_time import unused_address
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.usefixtures("quick_polls")
@@ -22,6 +23,7 @@ NAME = b"0123456789abcdef"
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_removal_waits_for_every_kind_of_record(tmp_path: Path) -> None:
     """b lags, and the only other holder is lost. Once b has caught up, the same removal succeeds."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
@@ -48,6 +50,7 @@ async def test_a_removal_waits_for_every_kind_of_record(tmp_path: Path) -> None:
         assert (await call(b, Operation.GET, [uid])).refusal is None
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_only_the_officer_cant_reach_isnt_taken_for_lost(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         officer = cluster.officer
@@ -65,10 +68,11 @@ async def test_a_member_that_only_the_officer_cant_reach_isnt_taken_for_lost(tmp
         await cluster.until(lambda: cluster.running[0].sharing.is_removed)
 
 
+@pytest.mark.virtual_time
 async def test_only_living_members_count_towards_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keycluster.node.hsm.membership.MEMBERS_EVER_MAX", MEMBERS_MAX + 1)
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster, cluster.officer.any_link() as link:
-        address = free_address()
+        address = unused_address()
 
         async def change(number: int, *, is_removed: bool = False) -> None:
             member = MemberFact("b", address, bytes([number]), "software", is_removed=is_removed)
@@ -86,6 +90,7 @@ async def test_only_living_members_count_towards_the_limit(tmp_path: Path, monke
             await change(MEMBERS_MAX + 1)
 
 
+@pytest.mark.virtual_time
 async def test_a_member_that_missed_a_join_accepts_the_new_one(tmp_path: Path) -> None:
     """The only member that both know is lost."""
     async with hsm_cluster(tmp_path) as cluster:
@@ -98,6 +103,7 @@ async def test_a_member_that_missed_a_join_accepts_the_new_one(tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_the_officers_deletion_outlasts_changes_at_a_member_that_lags(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         await cluster.cut(0, 1)
@@ -132,6 +138,7 @@ async def test_all_members_move_at_once_and_get_certificates_for_their_new_addre
         assert (await call(cluster.running[1], *create())).refusal is None
 
 
+@pytest.mark.virtual_time
 async def test_a_member_whose_record_has_the_highest_version_can_be_removed(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         b = cluster.members[1]

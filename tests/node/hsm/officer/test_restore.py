@@ -53,6 +53,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 KEY, GONE, LATER_GONE = b"k" * 16, b"g" * 16, b"l" * 16
 
 
+@pytest.mark.virtual_time
 async def test_old_materials_only_decrypt_and_later_revocations_are_repeated(tmp_path):
     async with hsm_cluster(tmp_path) as cluster:
         await set_recovery_key(cluster.officer, cluster)
@@ -141,6 +142,7 @@ async def test_an_old_member_that_returns_stays_apart_and_keeps_its_keys(tmp_pat
         assert await send(cluster.officer, DeleteKey(KEY)) == Spread()
 
 
+@pytest.mark.virtual_time
 async def test_an_interrupted_restore_resumes_only_with_its_backup(tmp_path, monkeypatch):
     async with hsm_cluster(tmp_path) as cluster:
         await set_recovery_key(cluster.officer, cluster)
@@ -163,6 +165,7 @@ async def test_an_interrupted_restore_resumes_only_with_its_backup(tmp_path, mon
         assert len(cluster.running[0].sharing.keys[KEY]) == 2
 
 
+@pytest.mark.virtual_time
 async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(backup_format, "CHUNK_BYTES", 1)
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
@@ -196,6 +199,7 @@ async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("azs", "down", "is_repeated"), [("abc", (1, 2), True), ("abc", (2,), True), ("abc", (), False)]
 )
+@pytest.mark.virtual_time
 async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated(tmp_path, azs, down, is_repeated):
     async with hsm_cluster(tmp_path, azs=azs) as cluster:
         await set_recovery_key(cluster.officer, cluster)
@@ -213,6 +217,7 @@ async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated
 
 
 @pytest.mark.parametrize("revoked", ["user", "recovery key"])
+@pytest.mark.virtual_time
 async def test_a_backup_is_no_starting_point_while_a_member_lacks_a_revocation(tmp_path, revoked):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await set_recovery_key(hsm.officer, hsm)
@@ -237,6 +242,7 @@ def test_the_journal_orders_by_position_and_otherwise_by_time():
     assert entries_after(overtaken, backup_id=b"\2", created_s=5) == overtaken
 
 
+@pytest.mark.virtual_time
 async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(tmp_path):
     """The member that made the backup may have missed the replacement."""
     async with hsm_cluster(tmp_path) as hsm:

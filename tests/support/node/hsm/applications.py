@@ -29,8 +29,14 @@ from keycluster.cluster.wire.hsm_mechanisms import Hash
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS, RecordCertificate
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.hsm.virtual_client import run_in_lockstep, simulated_clients
+from tests.support.node.hsm.virtual_time import is_virtual_time
 
 PASSWORD = "a crypto password"
+
+
+async def _run_blocking(work):
+    return await (run_in_lockstep if is_virtual_time() else trio.to_thread.run_sync)(work)
 
 
 class ThreadedClient:
@@ -41,7 +47,7 @@ class ThreadedClient:
 
     def __getattr__(self, name: str):
         method = getattr(self.blocking, name)
-        return lambda *arguments, **named: trio.to_thread.run_sync(partial(method, *arguments, **named))
+        return lambda *arguments, **named: _run_blocking(partial(method, *arguments, **named))
 
 
 class ApplicationCluster:
@@ -49,6 +55,9 @@ class ApplicationCluster:
         self.hsm, self._folder, self._stack = hsm, folder, stack
         self._files = 0
         self._identities: dict[tuple[str, int], TlsIdentity] = {}
+        self._diallers = {}
+        if is_virtual_time():
+            stack.enter_context(simulated_clients(hsm.environment, self._diallers))
 
     async def as_officer(self, request, place: int = 0):
         """Sends a request to one member. A new crypto user also gets recorded credentials, which `identity` returns."""
@@ -89,6 +98,11 @@ class ApplicationCluster:
     def client(self, user: str, *, timeout_s: float = 20, **how) -> ThreadedClient:
         """Returns a client that hasn't logged in. With `places=[n]` it starts at that member."""
         client = HsmClient(read_credentials(self.credentials(user, **how)), timeout_s=timeout_s)
+        self._diallers[client.credentials.tls] = partial(
+            self.hsm.environment.network.dial_peer,
+            identity=self.identity(user, how.get("generation", 1)),
+            peer_ca=self.hsm.tenant_ca,
+        )
         return ThreadedClient(self._stack.enter_context(client))
 
     async def user(self, name: str, **how) -> ThreadedClient:
@@ -134,4 +148,4 @@ def check_signs(client: HsmClient, key: ObjectInfo) -> None:
 
 
 async def sign_and_verify(client: ThreadedClient, key: ObjectInfo) -> None:
-    await trio.to_thread.run_sync(check_signs, client.blocking, key)
+    await _run_blocking(partial(check_signs, client.blocking, key))

@@ -8,6 +8,8 @@
 
 A client needs `cluster.members` (`HsmMember`s), `cluster.tenant_ca`, `cluster.client` (a region's identity, issued by
 the tenant's CA), `cluster.password` (for `kmsuser`) and `cluster.cluster_id`. Members are addressed by index (`place`).
+
+In a test that is marked `virtual_time`, the clock, network and disk are simulated (`virtual_time.py`).
 """
 
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -32,9 +34,8 @@ from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmLink, HsmMember, connected
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.seals.source import open_seal
-from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.token.tokens import settings
-from tests.support.ports import free_address
+from tests.support.node.hsm.virtual_time import current_environment, unused_address
 from tests.support.waiting import until
 
 PASSWORD = "kmsuser's password"
@@ -120,7 +121,7 @@ class HsmCluster:
 
     def config(self, az: str, name: str, *, folder: str = "", **changes: object) -> HsmConfig:
         """Returns the configuration for a new node."""
-        address = free_address()
+        address = unused_address()
         return HsmConfig(
             node=NodeId(name),
             az=az,
@@ -151,7 +152,7 @@ class HsmCluster:
 
     async def start(self, place: int) -> None:
         """Starts a member from its directory. Returns once it listens, which may be before it serves."""
-        running = await trio.to_thread.run_sync(self._open, self.configs[place])
+        running = await self.environment.disk.run(lambda: self._open(self.configs[place]))
         await self._nursery.start(running.run)
         self.running[place], self._scopes[place] = running.node, running
 
@@ -221,7 +222,7 @@ async def hsm_cluster(
     token_kind: TokenKind = TokenKind.SOFTWARE,
 ) -> AsyncIterator[HsmCluster]:
     """Yields a cluster with one serving member in each AZ."""
-    environment = real_environment()
+    environment = current_environment()
     tenant = new_tenant(entropy=environment.entropy, now=environment.clock.wall())
     failure = None
     async with trio.open_nursery() as nursery:

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 from uuid import UUID
 
 import trio
@@ -34,7 +33,6 @@ from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, KeySta
 from keycluster.cluster.schema.records import ONLY_ROW, Record, Table
 from keycluster.cluster.types import AccountId, KeyId, LogIndex
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
-from keycluster.node.hsm import passwords
 from keycluster.node.key_stores.member_link import LinkState
 from tests.support.context_on_memory import ACCOUNT, NOW
 from tests.support.node.api.region import Region
@@ -136,11 +134,9 @@ class RegionWithStore(Region):
 
 @asynccontextmanager
 async def region_with_store(folder: Path, **fields: Any) -> AsyncIterator[RegionWithStore]:
-    """Yields a region with both HSMs ready. Uses cheap password hashing: the real one takes seconds under load."""
+    """Yields a region with both HSMs ready."""
     failure = None
-    quick = patch.multiple(passwords, ARGON2_ITERATIONS=1, ARGON2_MEMORY_KIB=64)
     async with AsyncExitStack() as stack:
-        stack.enter_context(quick)
         cluster = await stack.enter_async_context(hsm_cluster(folder))
         nursery = await stack.enter_async_context(trio.open_nursery())
         relays = {}

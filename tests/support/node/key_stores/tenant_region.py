@@ -28,7 +28,6 @@ from keycluster.node.key_stores.access import open_access
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.system.environment import real_environment
 from tests.support.applying_context import NODE, ApplyingContext
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
@@ -89,7 +88,7 @@ class TenantRegion(ApplyingContext):
             consensus=self.consensus,
             keyring=self.keyring,
             entropy=self.cluster.environment.entropy,
-            network=real_environment().network,
+            network=self.cluster.environment.network,
         )
 
     def new_sessions(self) -> KeyStoreSessions:

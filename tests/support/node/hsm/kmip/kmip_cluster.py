@@ -40,7 +40,7 @@ from keycluster.node.hsm.state.log_files import LogEntry, read_frames
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import to_pem
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.support.ports import free_address
+from tests.support.node.hsm.virtual_time import unused_address
 
 ACTIVE_KEYS_OF = ("vcenter",)
 
@@ -91,7 +91,7 @@ async def kmip_cluster(
     """One member for each of `azs`, which all serve KMIP. `a2` is a second member in AZ `a`."""
     async with hsm_cluster(folder, azs=(), token_kind=token_kind) as cluster:
         for az in azs:
-            address = free_address()
+            address = unused_address()
             listener = ListenerConfig(address, address, tls=True, connections_max=16)
             await cluster.add(az[0], name=f"hsm-{az}", kmip=listener, active_keys_of=ACTIVE_KEYS_OF)
         await cluster.until_all_serve()
