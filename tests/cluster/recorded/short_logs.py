@@ -5,7 +5,7 @@ module is a pytest plugin. Copy it into a clean checkout of the release, run it 
 
     RECORD_TO=short-logs-0.4.0.msgpack.xz python -m pytest -p tests.cluster.recorded.short_logs \\
         tests/cluster/state_machine tests/cluster/authorisation tests/node/operations tests/node/multi_region \\
-        tests/node/audit_tools/replay
+        tests/node/audit_tools/replay tests/node/rotation/test_steps.py
 """
 
 import lzma
