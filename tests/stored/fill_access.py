@@ -1,5 +1,8 @@
-"""Stores the identities, sessions and multi-Region keys that region version 3 added, and prints them as `Access`
-(tests/support/stored/access.py). This includes policies that later releases reject when they are written.
+"""Stores the identities, sessions and multi-Region keys that region versions 3 and 4 added, and prints them as `Access`
+(tests/support/stored/access.py).
+
+The recording of 0.3.0 also has policies that later releases reject when they are written: 16,000 wildcards, and trust
+in all of GitHub's repositories.
 
 Like `fill.py`, it is run by the release's own interpreter and can't import from `tests`. It uses an account of its own.
 """
@@ -25,6 +28,7 @@ from keycluster.client.endpoints import read_endpoints
 ACCOUNT = "121212121212"
 GITHUB = "token.actions.githubusercontent.com"
 AUDIENCE = "sts.amazonaws.com"
+SUBJECT = "repo:example/shop:ref:main"
 RED = [{"Key": "team", "Value": "red"}]
 IF_RED = {"StringEquals": {"aws:PrincipalTag/team": "red"}}
 ASSUME = ["sts:AssumeRole", "sts:TagSession"]
@@ -90,13 +94,15 @@ class Filling:
         await self.iam.attach_user_policy(user_name="bounded", policy_arn="arn:aws:iam::aws:policy/AdministratorAccess")
         await self.user("costly")
         await self.iam.attach_user_policy(user_name="costly", policy_arn=attached)
-        wildcards = policy(allow("cloudtrail:" + "?*" * 16_000, Resource="*"))
+        wildcards = policy(allow("cloudtrail:" + "?*" * 100, Resource="*"))
         await self.iam.put_user_policy(user_name="costly", policy_name="wildcards", policy_document=wildcards)
 
     async def fill_sessions(self) -> None:
         user, document = await self.user("traveller"), await self.decrypts("tagged", Condition=IF_RED)
         first = await self.role("first", allow(ASSUME, Principal={"AWS": user}), document)
         second = await self.role("second", allow(ASSUME, Principal={"AWS": first}), document)
+        await self.iam.create_instance_profile(instance_profile_name="web", tags=RED)
+        await self.iam.add_role_to_instance_profile(instance_profile_name="web", role_name="second")
         await self.session("untagged", "traveller", first)
         await self.session("tagged", "traveller", first, tags=RED, transitive_tag_keys=["team"])
         await self.session("chained", "tagged", second)
@@ -123,7 +129,7 @@ class Filling:
         await self.user("bob")
 
     async def fill_github(self, operator: KeyClient) -> str:
-        """Trusts all of GitHub's repositories. Returns an identity token. The key is static, so nothing is fetched."""
+        """Trusts one GitHub repository. Returns an identity token. The key is static, so nothing is fetched."""
         signer, url = rsa.generate_private_key(65537, 2048), f"https://{GITHUB}"
         public_key = signer.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
         await operator.register_issuer(url=url, audiences=[AUDIENCE], keys=public_key)
@@ -131,10 +137,10 @@ class Filling:
         trust = allow(
             "sts:AssumeRoleWithWebIdentity",
             Principal={"Federated": f"arn:aws:iam::{ACCOUNT}:oidc-provider/{GITHUB}"},
-            Condition={"StringEquals": {f"{GITHUB}:aud": AUDIENCE}},
+            Condition={"StringEquals": {f"{GITHUB}:aud": AUDIENCE, f"{GITHUB}:sub": SUBJECT}},
         )
         role = await self.role("github", trust, await self.decrypts("github"))
-        claims = {"iss": url, "sub": "repo:example/shop:ref:main", "aud": AUDIENCE, "exp": int(time.time()) + 3600}
+        claims = {"iss": url, "sub": SUBJECT, "aud": AUDIENCE, "exp": int(time.time()) + 3600}
         signed = b".".join(encoded(json.dumps(part).encode()) for part in ({"alg": "RS256"}, claims))
         token = (signed + b"." + encoded(signer.sign(signed, padding.PKCS1v15(), SHA256()))).decode()
         assumed = await self.root.sts.assume_role_with_web_identity(
@@ -178,6 +184,18 @@ async def replicated_key(primary: KeyClient, replica: KeyClient, region: str, *,
     return {"key_id": key, "ciphertexts": [*ciphertexts, await encrypt(replica, key)]}
 
 
+async def drop_replica(operator: KeyClient, primary: KeyClient, key_id: str, region: str) -> bytes:
+    """Drops the region and rotates the key. Returns a ciphertext under the new material, which the replica lacks."""
+    old = new = (await primary.describe_key(key_id=key_id)).key_metadata
+    await operator.drop_replica(key_id=key_id, replica_region=region)
+    await primary.rotate_key_on_demand(key_id=key_id)
+    async with asyncio.timeout(DEADLINE_S):
+        while new.current_key_material_id == old.current_key_material_id:
+            await asyncio.sleep(0.5)
+            new = (await primary.describe_key(key_id=key_id)).key_metadata
+    return await encrypt(primary, key_id)
+
+
 async def fill(home: Endpoints, linked: Endpoints) -> dict[str, Any]:
     async with KeyClient(home, timeout=DEADLINE_S) as operator, KeyClient(linked, timeout=DEADLINE_S) as there:
         ours = await operator.offer_region_link(peer_region=linked.region, accounts=[ACCOUNT])
@@ -191,7 +209,10 @@ async def fill(home: Endpoints, linked: Endpoints) -> dict[str, Any]:
             await account.fill_policies()
             await account.fill_sessions()
             await account.fill_rename()
+            dropped = await replicated_key(root, linked_root, linked.region, is_misread=False)
             return {
+                "dropped": dropped,
+                "unshared": await drop_replica(operator, root, dropped["key_id"], linked.region),
                 "identity_token": await account.fill_github(operator),
                 "root": shown(key),
                 "linked_root": shown(linked_key),

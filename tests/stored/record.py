@@ -6,23 +6,33 @@ It runs the released version (`tests/support/released.py`) as users do: `init`, 
 `fill*.py` use the region through the release's own client. Then the nodes are stopped, and their data is packed
 with their configurations and seals, which protect only this test data (`tests/support/stored/stored_region.py`).
 
+Each of `SCENARIOS` gives one file.
+
 Commit the new files. A recording is never regenerated, because it represents the data that users have. Existing files
 are not overwritten.
 """
 
 import json
+import re
+import shutil
 import tempfile
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import pytest
 import trio
 
-from keycluster import KeyClient
+from keycluster import KeyClient, errors
+from keycluster.node.hsm.config import load_hsm_config
+from tests.support.region import buggy_handler
+from tests.support.region.archived_region import until_archived
 from tests.support.released import released_python
-from tests.support.stored.features import UNDELIVERED_CONTEXT
+from tests.support.stored.features import MESSAGE, TIMEOUT_S, UNDELIVERED_CONTEXT
 from tests.support.stored.stored_region import (
     ACCESS,
     BACKUP,
@@ -37,21 +47,29 @@ from tests.support.stored.stored_region import (
     KEYCLUSTER,
     LINKED,
     MANIFEST,
+    NEW_BACKUP,
+    NEW_SHARES,
     OFFICER,
     OFFICERS,
     PASSPHRASE,
     SHARES,
+    TIME,
     TRAIL,
     StoredRegion,
     pack,
 )
+from tests.support.stored.timelines import ARCHIVE, TIMELINES, USER, StoredTimeline, Timelines
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.3.0"
+RELEASE = "0.4.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
 PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
-HSMS = {"hsm-a": "127.41.9.11", "hsm-b": "127.41.9.12"}
+HSMS = ("hsm-a", "hsm-b")
+NETWORK = "127.41.10"
+"""Each recording has its own addresses, so that their tests can run concurrently. Change this for each release."""
+PUBLIC_ADDRESS = "https://kms.example.net"
+BUGGY = (buggy_handler.__file__, "CreateGroup")
 DIGEST_S = 3
 KEY_FILE_SEAL = 'kind = "key-file"\npath = "seal.key"'
 PASSPHRASE_SEAL = 'kind = "passphrase"'
@@ -68,6 +86,7 @@ class Machine:
     role: str = "voter"
     seals: tuple[str, ...] = (KEY_FILE_SEAL,)
     region: str = REGION
+    settings: str = ""
 
     @property
     def endpoint(self) -> dict[str, str]:
@@ -88,17 +107,20 @@ class Machine:
             f'data = "data"\n\n{seals}[peer]\nlisten = "{self.host}:{PEER}"\n\n'
             f'[native]\nlisten = "{self.host}:{NATIVE}"\n\n[aws]\nlisten = "{self.host}:{AWS}"\n\n'
             f'[audit]\nobjects = "../{TRAIL}"\nkeep_days = 36500\ndeliver_seconds = 1\ndigest_seconds = {DIGEST_S}\n'
+            f"\n[serve]\nprocesses = 1\n\n{self.settings}"
         )
 
 
 THREE = (
-    Machine("a1", "room-a", "127.41.9.1"),
-    Machine("b1", "room-b", "127.41.9.2"),
-    Machine("c1", "room-c", "127.41.9.3", seals=(PASSPHRASE_SEAL,)),
+    Machine("a1", "room-a", f"{NETWORK}.1"),
+    Machine("b1", "room-b", f"{NETWORK}.2"),
+    Machine("c1", "room-c", f"{NETWORK}.3", seals=(PASSPHRASE_SEAL,)),
 )
-REMOVED = Machine("d1", "room-c", "127.41.9.4", role="learner")
+REMOVED = Machine("d1", "room-c", f"{NETWORK}.4", role="learner")
 """Joins the three-node region and leaves again. Its row stays permanently."""
-REMOTE = Machine("e1", "room-e", "127.41.9.5", seals=(KEY_FILE_SEAL, COMMAND_SEAL, PASSPHRASE_SEAL), region="on-prem-2")
+REMOTE = Machine(
+    "e1", "room-e", f"{NETWORK}.5", seals=(KEY_FILE_SEAL, COMMAND_SEAL, PASSPHRASE_SEAL), region="on-prem-2"
+)
 """The only node of the linked region."""
 
 
@@ -109,11 +131,11 @@ class Recording(StoredRegion):
         super().__init__(folder, released_python(RELEASE))
         self._access = ("--endpoints", folder / ENDPOINTS)
 
-    def found(self, machine: Machine) -> None:
+    def found(self, machine: Machine, program: tuple[str, ...] = KEYCLUSTER) -> None:
         machine.configure(self.folder)
         config = ("--config", self.config(machine.name))
         self.run(*KEYCLUSTER, "init", *config, "--account", ACCOUNT, *self._access, for_node=machine.name)
-        self.start(machine.name)
+        self.start(machine.name, program=program)
         trio.run(self.serve)
 
     def admit(self, machine: Machine) -> None:
@@ -142,13 +164,13 @@ class Recording(StoredRegion):
         names = (machine.name for machine in removed)
         (self.folder / MANIFEST).write_text(self.run(FOLDER / "fill.py", self.folder / ENDPOINTS, *names))
 
-    def found_hsm_cluster(self) -> None:
+    def found_hsm_cluster(self, first_host: int) -> None:
         """Creates two members with software tokens, and a KMIP client's certificate."""
         folder = self.folder / HSM
         folder.mkdir()
         (folder / PASSPHRASE).write_text("the officer's passphrase\n")
-        for number, (name, host) in enumerate(HSMS.items()):
-            config = folder / f"{name}.toml"
+        for number, name in enumerate(HSMS):
+            config, host = folder / f"{name}.toml", f"{NETWORK}.{first_host + number}"
             config.write_text(
                 f'node = "{name}"\naz = "room-{name[-1]}"\ndata = "{name}"\n\n'
                 f'[seal]\nkind = "key-file"\npath = "{name}.key"\n\n[token]\nkind = "software"\n\n'
@@ -161,7 +183,8 @@ class Recording(StoredRegion):
         self.run(*KEYCLUSTER, "hsm", "kmip-client", "payments/db1", *OFFICER, "--out", folder / "client")
 
     def fill_features(self) -> None:
-        script = (FOLDER / "fill_features.py", self.folder / ENDPOINTS, "cluster.json", f"{HSMS['hsm-a']}:{KMIP}")
+        kmip = load_hsm_config(self.hsm_configs[0]).kmip.advertised
+        script = (FOLDER / "fill_features.py", self.folder / ENDPOINTS, "cluster.json", kmip)
         (self.folder / FEATURES).write_text(self.run(*script))
 
     def fill_access(self) -> None:
@@ -169,23 +192,39 @@ class Recording(StoredRegion):
         (self.folder / ACCESS).write_text(self.run(FOLDER / "fill_access.py", *files))
 
     def fill_hsm_cluster(self) -> None:
-        """Creates a crypto user's key, turns quorum approval on, and backs up the cluster."""
+        """Creates a crypto user's key, and the recovery key."""
         hsm = (*KEYCLUSTER, "hsm")
         (self.folder / CUSTODY).mkdir()
         self.run(*hsm, "enable-applications", *OFFICER)
         self.run(*hsm, "user", "create", "ca", "--password-file", "hsm/passphrase", *OFFICER)
         self.run(*hsm, "user", "credentials", "ca", "--out", f"{CUSTODY}/ca.toml", *OFFICER)
-        self.run(*hsm, "key", "generate", "root", "--type", "p-256", *CRYPTO_USER)
-        (self.folder / CUSTODY / "root.pub").write_text(self.run(*hsm, "key", "public-key", "root", *CRYPTO_USER))
+        self.generate_application_key("root")
         self.run(*hsm, "backup", "new-key", "--shares", "2/3", "--shares-to", f"{CUSTODY}/{SHARES}", *OFFICER)
+
+    def generate_application_key(self, name: str) -> None:
+        key = (*KEYCLUSTER, "hsm", "key")
+        self.run(*key, "generate", name, "--type", "p-256", *CRYPTO_USER)
+        (self.folder / CUSTODY / f"{name}.pub").write_text(self.run(*key, "public-key", name, *CRYPTO_USER))
+
+    def rotate_hsm_cluster(self, program: tuple[str | Path, ...]) -> None:
+        rotate = ("hsm", "rotate", *OFFICER, "--backup", NEW_BACKUP, "--shares", "2/3", "--shares-to", NEW_SHARES)
+        with pytest.raises(AssertionError, match="--confirm") as plan:
+            self.run(*KEYCLUSTER, *rotate)
+        self.run(*program, *rotate, "--confirm", re.findall(r"--confirm ([\w-]+)", str(plan.value))[0])
+
+    def back_up_with_quorum(self) -> None:
+        """Turns quorum approval on, and backs up the HSM cluster."""
+        hsm = (*KEYCLUSTER, "hsm")
         for name in OFFICERS:
             self.run(*hsm, "quorum", "new-key", f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
         officers = (f"--officer={name}={CUSTODY}/{name}.key.pub" for name in OFFICERS)
         self.run_approved("quorum", "set", "--threshold", "2", *officers)
         self.run_approved("backup", "create", f"{CUSTODY}/hsm.backup")
 
-    def back_up(self) -> None:
+    def create_recovery_key(self) -> None:
         self.run(*KEYCLUSTER, "recovery-key", "create", *self._access, "--shares", "2/3", "--shares-to", SHARES)
+
+    def back_up(self) -> None:
         self.run(*KEYCLUSTER, "backup", *self._access, BACKUP)
 
     def note_head(self) -> None:
@@ -220,39 +259,161 @@ class Recording(StoredRegion):
         path.write_text(json.dumps(json.loads(path.read_text()) | changes, indent=2))
 
 
-def record() -> None:
-    archive = FOLDER / f"three-nodes-{RELEASE}.tar.xz"
+def three_nodes(region: Recording) -> list[str]:
+    linked = Recording(region.folder / LINKED)
+    region.found(THREE[0])
+    for machine in (*THREE[1:], REMOVED):
+        region.admit(machine)
+    region.remove(REMOVED)
+    region.lead(THREE[-1])
+    try:
+        linked.found(REMOTE)
+        region.fill_access()
+        linked.stop()
+    finally:
+        linked.end()
+    linked.tidy()
+    region.found_hsm_cluster(11)
+    region.fill_features()
+    region.fill_hsm_cluster()
+    region.back_up_with_quorum()
+    region.fill([REMOVED])
+    region.create_recovery_key()
+    region.back_up()
+    region.note_head()
+    trio.run(region.leave_records_in_spool, THREE[0])
+    region.stop()
+    shutil.rmtree(region.folder / REMOVED.name)
+    return [MANIFEST, FEATURES, ACCESS, TRAIL, HEAD, BACKUP, SHARES, HSM, CUSTODY, LINKED]
+
+
+def node_from_setup(region: Recording) -> list[str]:
+    """Only the absolute path of the data directory is edited afterwards."""
+    host, config = f"{NETWORK}.20", region.config("a1")
+    region.run(
+        *(*KEYCLUSTER, "setup", "--no-service", "--no-bucket", "--new-region", REGION, "--account", ACCOUNT),
+        *("--node", "a1", "--az", "room-a", "--host", host, "--listen", host, "--public-address", PUBLIC_ADDRESS),
+        *("--config", config, "--data", "a1/data", "--seal", "key-file"),
+        *("--endpoints", ENDPOINTS, "--shares", "2/3", "--shares-to", SHARES),
+    )
+    region.start()
+    trio.run(region.serve)
+    region.fill([])
+    region.stop()
+    config.write_text(config.read_text().replace(f"{config.parent}/", ""))
+    return [MANIFEST, SHARES]
+
+
+def two_timelines(region: Recording) -> list[str]:
+    """The nodes have a bug planted in CreateGroup's handler, since nothing else makes a command void."""
+    first = Machine("a1", "room-a", f"{NETWORK}.30", settings=f'[archive]\nobjects = "../{ARCHIVE}"\n')
+    region.found(first, BUGGY)
+    region.create_recovery_key()
+    lost, shared, index = trio.run(fill_lost_timeline, region)
+    region.end()
+    shutil.rmtree(region.folder / first.name)
+    for name in (ENDPOINTS, CA_FILE):
+        (region.folder / name).unlink()
+    replace(first, name="a2", settings=f"{first.settings}strict = true\n").configure(region.folder)
+    region.run(
+        *(*KEYCLUSTER, "region", "restore", ARCHIVE, "--until", str(index), "--lose-later-keys", *region.shares()),
+        *("--config", region.config("a2"), "--account", ACCOUNT, "--endpoints", ENDPOINTS),
+    )
+    region.start(program=BUGGY)
+    trio.run(region.serve)
+    restored, waiting_key = trio.run(fill_restored_timeline, region, shared)
+    (region.folder / TIMELINES).write_bytes(msgspec.json.encode(Timelines(lost, restored, waiting_key)))
+    return [ARCHIVE, TIMELINES, SHARES, TRAIL]
+
+
+async def fill_lost_timeline(region: Recording) -> tuple[StoredTimeline, list[bytes], int]:
+    """Also returns the first key's ciphertexts, and a log index before the second key."""
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
+        await void_a_command(client)
+        await client.iam.create_user(user_name=USER)
+        _, shared = await archived_key(client)
+        archive = (await until_archived(client)).backups.archive
+        _, later = await archived_key(client)
+    return StoredTimeline(f"{ARCHIVE}/{archive.timeline}", (*shared, *later)), shared, archive.archived_index
+
+
+async def fill_restored_timeline(region: Recording, shared: list[bytes]) -> tuple[StoredTimeline, str]:
+    """Kills the node during an outage of the archive. Also returns the key whose rotation then waits."""
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
+        await client.confirm_restore()
+        await void_a_command(client)
+        key, later = await archived_key(client)
+        place = region.folder / ARCHIVE
+        moved = place.rename(region.folder / "unreachable")
+        place.touch()
+        await client.rotate_key_on_demand(key_id=key)
+        archive = (await client.node_status()).backups.archive
+        assert archive.waiting_keys == 1
+    region.end()
+    place.unlink()
+    moved.rename(place)
+    return StoredTimeline(f"{ARCHIVE}/{archive.timeline}", (*shared, *later)), key
+
+
+async def void_a_command(client: KeyClient) -> None:
+    await until_archived(client)  # After the snapshot, so that a restore must skip the command.
+    with pytest.raises(errors.KMSInternalException):
+        await client.iam.create_group(group_name="void")
+
+
+async def archived_key(client: KeyClient) -> tuple[str, list[bytes]]:
+    """Creates and rotates a key. Returns its id, and a ciphertext under each material."""
+    key = (await client.create_key()).key_metadata.key_id
+    old = await client.encrypt(key_id=key, plaintext=MESSAGE)
+    await client.rotate_key_on_demand(key_id=key)
+    while (await until_archived(client)).backups.archive.waiting_keys:  # noqa: ASYNC110 (another process)
+        await trio.sleep(0.1)
+    new = await client.encrypt(key_id=key, plaintext=MESSAGE)
+    return key, [old.ciphertext_blob, new.ciphertext_blob]
+
+
+def hsm_rotation(region: Recording, *, first_host: int, is_interrupted: bool) -> list[str]:
+    region.found(Machine("a1", "room-a", f"{NETWORK}.{first_host}"))
+    region.found_hsm_cluster(first_host + 1)
+    region.fill_features()
+    region.fill_hsm_cluster()
+    region.run(*KEYCLUSTER, "hsm", "backup", "create", f"{CUSTODY}/hsm.backup", *OFFICER)
+    if is_interrupted:
+        region.rotate_hsm_cluster((FOLDER / "interrupted_rotation.py",))
+    else:
+        region.rotate_hsm_cluster(KEYCLUSTER)
+        region.generate_application_key("rotated")
+        region.stop()
+    return [FEATURES, TRAIL, HSM, CUSTODY]
+
+
+SCENARIOS: dict[str, Callable[[Recording], list[str]]] = {
+    "three-nodes": three_nodes,
+    "setup": node_from_setup,
+    "timelines": two_timelines,
+    "hsm-rotated": partial(hsm_rotation, first_host=40, is_interrupted=False),
+    "hsm-rotating": partial(hsm_rotation, first_host=50, is_interrupted=True),
+}
+"""Each returns the files to pack besides the nodes and the endpoints file. Nodes that still run are then killed."""
+
+
+def record(kind: str) -> None:
+    archive = FOLDER / f"{kind}-{RELEASE}.tar.xz"
     if archive.exists():
         print(f"{archive.name} is there and stays as it is")
         return
     with tempfile.TemporaryDirectory() as folder:
-        region, linked = Recording(Path(folder)), Recording(Path(folder) / LINKED)
+        region = Recording(Path(folder))
         try:
-            region.found(THREE[0])
-            for machine in (*THREE[1:], REMOVED):
-                region.admit(machine)
-            region.remove(REMOVED)
-            region.lead(THREE[-1])
-            region.found_hsm_cluster()
-            region.fill_features()
-            region.fill_hsm_cluster()
-            linked.found(REMOTE)
-            region.fill_access()
-            linked.stop()
-            region.fill([REMOVED])
-            region.back_up()
-            region.note_head()
-            trio.run(region.leave_records_in_spool, THREE[0])
-            region.stop()
+            names = SCENARIOS[kind](region)
         finally:
             region.end()
-            linked.end()
         region.tidy()
-        linked.tidy()
-        names = [MANIFEST, FEATURES, ACCESS, ENDPOINTS, CA_FILE, TRAIL, HEAD, BACKUP, SHARES, HSM, CUSTODY, LINKED]
-        pack(region.folder, [*names, *(machine.name for machine in THREE)], archive)
+        (region.folder / TIME).write_text(f"{time.time()}\n")
+        pack(region.folder, [*names, *region.names, ENDPOINTS, CA_FILE, TIME], archive)
     print(f"{archive.name}: {archive.stat().st_size} bytes")
 
 
 if __name__ == "__main__":
-    record()
+    for scenario in SCENARIOS:
+        record(scenario)

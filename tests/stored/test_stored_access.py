@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -30,12 +31,13 @@ from tests.support.stored.stored_region import (
     CUSTODY,
     KEYCLUSTER,
     LINKED,
-    OFFICER,
     SHARES,
+    TIME,
     TRAIL,
     StoredRegion,
     runnable,
 )
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
 
@@ -58,10 +60,11 @@ def linked(region: StoredRegion) -> Iterator[StoredRegion]:
 
 
 async def resume(access: Access, *regions: StoredRegion) -> None:
-    """Starts the regions two minutes after their sessions began, and waits for the newest region version."""
-    days = (access.time + 120 - time.time()) / 86_400
+    """Starts the regions while their sessions are valid, and waits for the newest region version."""
+    now = regions[0].packed_at if (regions[0].folder / TIME).exists() else access.time + 120
     for region in regions:
-        region.start(program=(Path(__file__).with_name("later.py"), str(days)))
+        region.set_clock(now)
+        region.start()
     for region in regions:
         await region.serve()
         with trio.fail_after(TIMEOUT_S):
@@ -70,6 +73,7 @@ async def resume(access: Access, *regions: StoredRegion) -> None:
                     await trio.sleep(0.1)
 
 
+@pytest.mark.nightly
 async def test_users_and_sessions_keep_exactly_their_permissions(region: StoredRegion) -> None:
     access, endpoints = access_of(region), region.endpoints()
     await resume(access, region)
@@ -89,11 +93,15 @@ async def test_users_and_sessions_keep_exactly_their_permissions(region: StoredR
         await root.iam.delete_user_policy(user_name="costly", policy_name="wildcards")
         await root.iam.set_default_policy_version(policy_arn=f"arn:aws:iam::{ACCOUNT}:policy/attached", version_id="v1")
         await root.revoke_role_sessions(role_name="first")
+        if access.dropped:  # Both came with release 0.4.0.
+            profile = (await root.iam.get_instance_profile(instance_profile_name="web")).instance_profile
+            assert [role.role_name for role in profile.roles] == ["second"]
     await check_rights(endpoints, access, {"costly": {"old-version"}, "member": {"old-version", "group"}})
     with pytest.raises(errors.UnrecognizedClientException):
         await check_rights(endpoints, access, {"chained": set()})
 
 
+@pytest.mark.nightly
 async def test_linked_regions_go_on_replicating(region: StoredRegion, linked: StoredRegion) -> None:
     access = access_of(region)
     await resume(access, region, linked)
@@ -109,6 +117,29 @@ async def test_linked_regions_go_on_replicating(region: StoredRegion, linked: St
                     new = (await replica.describe_key(key_id=key.key_id)).key_metadata.current_key_material_id
             blob = (await replica.encrypt(key_id=key.key_id, plaintext=MESSAGE)).ciphertext_blob
             assert (await primary.decrypt(ciphertext_blob=blob)).plaintext == MESSAGE
+    if access.dropped:
+        await check_dropped_replica(access, region, linked)
+
+
+async def check_dropped_replica(access: Access, region: StoredRegion, linked: StoredRegion) -> None:
+    """The replica keeps its material, and gets the primary's later one only once it is readmitted."""
+    async with (
+        KeyClient(region.endpoints(), timeout=TIMEOUT_S) as operator,
+        acting_as(linked.endpoints(), access.linked_root) as replica,
+    ):
+
+        async def decrypts(blob: bytes) -> bool:
+            with suppress(errors.KmsError):
+                return (await replica.decrypt(ciphertext_blob=blob)).plaintext == MESSAGE
+            return False
+
+        other = linked.endpoints().region
+        related = await operator.list_related_keys(related_region=other, include_unlisted=True)
+        (dropped,) = [key.key_id for key in related.keys if key.is_dropped]
+        assert dropped == access.dropped.key_id
+        assert [await decrypts(blob) for blob in (*access.dropped.ciphertexts, access.unshared)] == [True, True, False]
+        await operator.readmit_replica(key_id=dropped, replica_region=other)
+        await until(lambda: decrypts(access.unshared), seconds_max=TIMEOUT_S, every=0.1)
 
 
 def test_multi_region_keys_in_the_trail_are_billed(region: StoredRegion) -> None:
@@ -119,6 +150,7 @@ def test_multi_region_keys_in_the_trail_are_billed(region: StoredRegion) -> None
     assert {access.primary.key_id, access.replica.key_id} <= {billed.key.key_id for billed in usage.keys}
 
 
+@pytest.mark.nightly
 def test_each_of_several_seals_opens(linked: StoredRegion) -> None:
     (name,) = linked.names
     for seal in ("key-file", "command", "passphrase"):
@@ -126,13 +158,8 @@ def test_each_of_several_seals_opens(linked: StoredRegion) -> None:
         assert f"{seal}: ok" in printed
 
 
+@pytest.mark.nightly
 def test_hsm_backup_is_restored_with_its_keys_and_quorum(region: StoredRegion) -> None:
-    lost, hsm = region.hsm_configs[0], (*KEYCLUSTER, "hsm")
-    config = lost.with_stem("hsm-c")
-    config.write_text(lost.read_text().replace(lost.stem, config.stem))
-    shares = [f"--shares-file={file}" for file in sorted((region.folder / CUSTODY / SHARES).iterdir())[:2]]
-    region.run(*hsm, "restore", f"{CUSTODY}/hsm.backup", "--config", config, *shares, *OFFICER)
-    region.start_hsm(config)
-    (region.folder / CUSTODY / "ca.toml").unlink()
+    region.restore_hsm(f"{CUSTODY}/hsm.backup", f"{CUSTODY}/{SHARES}")
     region.run_approved("user", "credentials", "ca", "--out", f"{CUSTODY}/ca.toml")
     check_stored_application_key(region)

@@ -16,7 +16,6 @@ from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
 from keycluster.node.config import load_config
 from keycluster.simulations.torture.records import read_journals
-from tests.support.full import FULL
 from tests.support.released import released_python
 from tests.support.stored.access import USERS, access_of, check_replicated_keys, check_rights
 from tests.support.stored.contents import check_description, check_use
@@ -41,9 +40,9 @@ from tests.support.stored.stored_region import (
     HEAD,
     KEYCLUSTER,
     OFFICER,
-    SHARES,
     TRAIL,
     StoredRegion,
+    newest_in_ci,
     runnable,
 )
 from tests.support.waiting import wait_for
@@ -54,7 +53,7 @@ WITH_FEATURES = [name for name in ARCHIVES if not name.endswith("0.1.0")]
 assert WITH_FEATURES, "archives that are lost would be tests that are skipped"
 
 
-@pytest.fixture(params=WITH_FEATURES)
+@pytest.fixture(params=newest_in_ci(WITH_FEATURES))
 def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredRegion]:
     with runnable(ARCHIVES[request.param], tmp_path) as unpacked:
         yield unpacked
@@ -70,6 +69,7 @@ def has_last_call(region: StoredRegion) -> bool:
     return any(record["requestParameters"].get("encryptionContext") == UNDELIVERED_CONTEXT for record in encrypts)
 
 
+@pytest.mark.nightly
 async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
     """The records that the release left undelivered reach the trail, which verifies across the upgrade."""
     assert not has_last_call(region)
@@ -127,7 +127,7 @@ def check_application_keys(region: StoredRegion) -> None:
     assert x509.load_pem_x509_csr(request.encode()).is_signature_valid
 
 
-@pytest.mark.skipif(not FULL, reason="runs release 0.2.0: KEYCLUSTER_TESTS=full")
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("region", ["three-nodes-0.2.0"], indirect=True)
 async def test_hsm_cluster_is_upgraded_member_by_member_without_a_failed_call(region: StoredRegion) -> None:
@@ -179,7 +179,7 @@ def test_trail_verifies_and_is_searched(region: StoredRegion) -> None:
     created = {
         record["responseElements"]["keyMetadata"]["keyId"]
         for record in records(region, "--operation", "CreateKey")
-        if "errorCode" not in record
+        if "errorCode" not in record and record["eventType"] != "AwsServiceEvent"  # That is a replica's creation.
     }
     assert created >= {key.key_id for key in region.manifest.keys}
 
@@ -188,7 +188,7 @@ async def test_backup_is_restored(region: StoredRegion) -> None:
     name, *others = region.names
     for lost in (region.folder / name / "data", *(region.folder / other for other in others)):
         shutil.rmtree(lost)
-    shares = [word for file in sorted((region.folder / SHARES).iterdir())[:2] for word in ("--shares-file", file)]
+    shares = region.shares()
     region.run(*KEYCLUSTER, "backup", "verify", BACKUP, "--open", *shares)
     restored = region.folder / "restored.json"
     region.run(*KEYCLUSTER, "restore", BACKUP, "--config", region.config(name), "--endpoints", restored, *shares)

@@ -26,12 +26,11 @@ from tests.support.stored.contents import (
     check_contents,
     repeat,
 )
-from tests.support.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, runnable
+from tests.support.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, newest_in_ci, runnable
 
 pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
 
 FOLDER = Path(__file__).parent
-assert ARCHIVES, "archives that are lost would be tests that are skipped"
 ONE_NODE = [name for name in ARCHIVES if name.startswith("one-node")]
 FIRST_RELEASE = [name for name in ARCHIVES if name.endswith("0.1.0")]
 YEARS_LATER_DAYS = 5 * 365
@@ -46,7 +45,7 @@ def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredReg
         yield unpacked
 
 
-@pytest.mark.parametrize("region", ARCHIVES, indirect=True)
+@pytest.mark.parametrize("region", newest_in_ci(ARCHIVES), indirect=True)
 async def test_everything_is_found_at_every_node(region: StoredRegion) -> None:
     """Current nodes open the directories, respond as the release did, modify the data, and reopen it."""
     region.start()
@@ -74,6 +73,7 @@ async def test_everything_is_found_at_every_node(region: StoredRegion) -> None:
                     await check_ciphertext(clients[key.account], sealed)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("region", FIRST_RELEASE, indirect=True)
 async def test_no_wrapped_domain_key_is_left_on_any_disk(region: StoredRegion) -> None:
     """The first release wrapped them with X25519 alone. Running nodes remove them from the state, log and WALs."""

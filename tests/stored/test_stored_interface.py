@@ -1,4 +1,4 @@
-"""Every command, flag and documented import of release 0.3.0 (ee4b82c) still works."""
+"""Every command, flag and documented import of the releases from 0.3.0 on still works."""
 
 import json
 import pkgutil
@@ -11,32 +11,36 @@ from keycluster.cli.parser import subcommands
 from keycluster.cli.tree import build_parser
 from tests.stored.record_interface import parsed
 
-RELEASED = json.loads(Path(__file__).with_name("interface-0.3.0.json").read_text())
+RELEASED = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("interface-*.json"))}
+assert RELEASED, "recordings that are lost would be tests that are skipped"
 
 
-def test_every_command_and_flag_parses_to_the_same_values():
+@pytest.mark.parametrize("release", RELEASED)
+def test_every_command_and_flag_parses_to_the_same_values(release):
     """The values include the defaults, the exit status of a failure, and whether the command needs Linux."""
     root = build_parser()
-    assert len(RELEASED["commands"]) > 200
-    for shortest, defaults, changes in RELEASED["commands"]:
+    assert len(RELEASED[release]["commands"]) > 200
+    for shortest, defaults, changes in RELEASED[release]["commands"]:
         for line, changed in {shortest: {}, **changes}.items():
             expected, values = defaults | changed, parsed(root, line)
             assert {name: values.get(name) for name in expected} == expected, line
 
 
 def test_abbreviated_flags_are_still_unambiguous():
-    root = build_parser()
-    for shortest, _, changes in RELEASED["commands"]:
+    """A release also has the flags of earlier ones, even if its help and its recording don't list them."""
+    root, released_flags = build_parser(), {}
+    for shortest, _, changes in (command for interface in RELEASED.values() for command in interface["commands"]):
         command = root
         for word in root._normalised(shortest.split())[0]:
             command = subcommands(command).get(word, command)
-        flags = {"--help", *re.findall(r"(?<!\S)--[\w-]+", " ".join([shortest, *changes]))}
+        flags = released_flags.setdefault(command, {"--help"})
+        flags.update(re.findall(r"(?<!\S)--[\w-]+", " ".join([shortest, *changes])))
         for prefix in {flag[:end] for flag in flags for end in range(3, len(flag))}:
             meant = [command._option_string_actions[flag] for flag in flags if flag.startswith(prefix)]
             if len(meant) == 1:
                 assert [match[0] for match in command._get_option_tuples(prefix)] == meant, (shortest, prefix)
 
 
-@pytest.mark.parametrize("name", RELEASED["imports"])
+@pytest.mark.parametrize("name", sorted({name for interface in RELEASED.values() for name in interface["imports"]}))
 def test_documented_import(name):
     assert pkgutil.resolve_name(name) is not None

@@ -13,11 +13,13 @@ import pytest
 
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, open_backing_key, open_secret
+from keycluster.cluster.raft.decisions import decode_decision
 from keycluster.cluster.raft.messages import Entry, EntryKind, decode_membership_entry
 from keycluster.cluster.schema.audit.digests import AuditChainRecord, DigestKeyRecord
 from keycluster.cluster.schema.commands import decode_outcome, decode_payload
 from keycluster.cluster.schema.iam import groups, identities, managed_policies, organisations, services, sessions
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.instance_profiles import InstanceProfileRecord
 from keycluster.cluster.schema.iam.issuers import IssuerRecord
 from keycluster.cluster.schema.iam.oidc_providers import ProviderRecord
 from keycluster.cluster.schema.key_stores import records as key_store_records
@@ -28,12 +30,15 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.multi_region import links
 from keycluster.cluster.schema.records import EMPTY_ROW, Record, Table, decode_record, encode_record
 from keycluster.cluster.schema.region import backups, rotation
+from keycluster.cluster.schema.region.archive import ArchiveRecord
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.members import JoinTokenRecord, MemberRecord
+from keycluster.cluster.schema.region.public_address import PublicAddressRecord
 from keycluster.cluster.schema.region.quotas import AccountRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, GenerationRecord, WrapRecord
+from keycluster.cluster.schema.region.voids import VoidsRecord
 from keycluster.cluster.schema.requests import PrincipalRecord, RequestOrderRecord, RequestRecord
 from keycluster.cluster.types import LogIndex
 from keycluster.node.config import SealConfig, SealKind, load_config
@@ -42,9 +47,7 @@ from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
-from tests.support.stored.stored_region import ARCHIVES, PASSPHRASE, Manifest, unpack
-
-assert ARCHIVES, "archives that are lost would be tests that are skipped"
+from tests.support.stored.stored_region import ARCHIVES, PASSPHRASE, Manifest, recordings, unpack
 
 ALL = 1_000_000
 RECORDS: dict[Table, type[Record]] = {
@@ -97,6 +100,14 @@ SINCE_VERSION_3: dict[Table, type[Record]] = {
     Table.LAST_BACKUP: backups.LastBackupRecord,
 }
 TABLES = {"0.1.0": RECORDS, "0.2.0": RECORDS | SINCE_VERSION_2, "0.3.0": RECORDS | SINCE_VERSION_2 | SINCE_VERSION_3}
+TABLES["0.4.0"] = TABLES["0.3.0"] | {Table.INSTANCE_PROFILES: InstanceProfileRecord}
+OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
+    "setup": {Table.PUBLIC_ADDRESS: PublicAddressRecord},
+    "timelines": {Table.ARCHIVE: ArchiveRecord, Table.VOIDS: VoidsRecord},
+    "hsm-rotated": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
+    "hsm-rotating": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
+}
+"""The other kinds of recordings, and the tables for which they exist."""
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have only a key.
 
 
@@ -106,19 +117,35 @@ def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
     """Checks each node's rows, log entries and sealed secrets."""
     region = unpack(ARCHIVES[archive], tmp_path)
     for name in region.names:
-        with opened(region.folder / name) as (stores, keyring):
-            rows = {table: stores.state.view.scan(table, limit=ALL) for table in Table}
-            entries = stores.log.entries(stores.log.first_index, LogIndex(stores.log.last_index + 1), bytes_max=ALL)
         tables = TABLES[archive.rpartition("-")[2]]
-        assert {table for table in (*tables, *EMPTY) if not rows[table]} == set()
-        assert {row for table in EMPTY for _, row in rows[table]} == {EMPTY_ROW}
-        found = {table: [decode_record(row, kind) for _, row in rows[table]] for table, kind in tables.items()}
-        for table in tables:  # Later fields must not change the bytes of a stored row.
-            assert [encode_record(record) for record in found[table]] == [row for _, row in rows[table]], table.name
-        check_rows(found, keyring, region.manifest)
-        assert entries[-1].index == stores.log.last_index
-        for entry in entries:
-            read_entry(entry)
+        check_rows(*read_node(region.folder / name, tables, required={*tables, *EMPTY}), region.manifest)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(("kind", "archive"), [(kind, name) for kind in OTHER_TABLES for name in recordings(kind)])
+def test_rows_of_the_other_recordings_keep_their_bytes(kind: str, archive: str, tmp_path: Path) -> None:
+    region = unpack(recordings(kind)[archive], tmp_path)
+    (name,) = region.names
+    tables = TABLES[archive.rpartition("-")[2]] | OTHER_TABLES[kind]
+    read_node(region.folder / name, tables, required={*OTHER_TABLES[kind]})
+
+
+def read_node(
+    folder: Path, tables: dict[Table, type[Record]], *, required: set[Table]
+) -> tuple[dict[Table, list[Any]], Keyring]:
+    """Decodes a node's log and these tables. The `required` ones must have rows."""
+    with opened(folder) as (stores, keyring):
+        rows = {table: stores.state.view.scan(table, limit=ALL) for table in Table}
+        entries = stores.log.entries(stores.log.first_index, LogIndex(stores.log.last_index + 1), bytes_max=ALL)
+    assert {table for table in required if not rows[table]} == set()
+    assert {row for table in EMPTY for _, row in rows[table]} == {EMPTY_ROW}
+    found = {table: [decode_record(row, kind) for _, row in rows[table]] for table, kind in tables.items()}
+    for table in tables:  # Later fields must not change the bytes of a stored row.
+        assert [encode_record(record) for record in found[table]] == [row for _, row in rows[table]], table.name
+    assert entries[-1].index == stores.log.last_index
+    for entry in entries:
+        read_entry(entry)
+    return found, keyring
 
 
 @contextmanager
@@ -147,6 +174,8 @@ def read_entry(entry: Entry) -> None:
         decode_payload(entry.payload)
     elif entry.kind is EntryKind.MEMBERSHIP:
         decode_membership_entry(entry.payload)
+    elif entry.kind is EntryKind.DECISION:
+        decode_decision(entry)
 
 
 def check_rows(found: dict[Table, list[Any]], keyring: Keyring, manifest: Manifest) -> None:

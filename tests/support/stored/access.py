@@ -44,6 +44,8 @@ class Access(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     identity_token: str
     primary: ReplicatedKey
     replica: ReplicatedKey  # Its primary is in the linked region.
+    dropped: ReplicatedKey | None = None  # From 0.4.0 on. Its replica was dropped before the rotation for `unshared`.
+    unshared: bytes = b""
 
 
 def access_of(region: StoredRegion) -> Access:

@@ -23,6 +23,14 @@ From release 0.3.0 on it also has:
     linked/                a linked region in the same layout, whose one node has several seals
     custody/               the HSM cluster's backup and shares, its officers' keys, and a crypto user's files
 
+From release 0.4.0 on it also has `time`, the Unix time at which it was packed. Further files have one node, and those
+parts of this layout that they need:
+
+    setup-RELEASE          a node whose configuration, seal and recovery key come from `keycluster setup`
+    timelines-RELEASE      a restored node, its continuous archive in archive/, and `Timelines` of timelines.py
+    hsm-rotated-RELEASE    an HSM cluster after `hsm rotate`; custody/ has the backups and shares from before and after
+    hsm-rotating-RELEASE   the same, killed when only its first member had a certificate from the new CA
+
 Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
 a readable file looks like an AWS key that was committed by mistake.
 
@@ -48,6 +56,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import msgspec
+import pytest
 import trio
 
 from keycluster import Endpoints, KeyClient, errors
@@ -57,7 +66,21 @@ from keycluster.node.hsm.config import load_hsm_config
 from tests.support.paths import TESTS
 from tests.support.processes import ServerProcess, start_node
 
-ARCHIVES: Final = {path.name.removesuffix(".tar.xz"): path for path in sorted(TESTS.glob("stored/*.tar.xz"))}
+
+def recordings(kind: str) -> dict[str, Path]:
+    """Returns the files `KIND-RELEASE.tar.xz` by name, oldest first. `kind` may have wildcards."""
+    found = {path.name.removesuffix(".tar.xz"): path for path in sorted(TESTS.glob(f"stored/{kind}-[0-9]*.tar.xz"))}
+    assert found, "recordings that are lost would be tests that are skipped"
+    return found
+
+
+def newest_in_ci(names: Iterable[str]) -> list[Any]:
+    """Returns the recordings' names as test parameters, of which all but the last are nightly."""
+    *older, newest = names
+    return [*(pytest.param(name, marks=pytest.mark.nightly) for name in older), newest]
+
+
+ARCHIVES: Final = recordings("*-node*")
 MANIFEST: Final = "manifest.json"
 ENDPOINTS: Final = "region.json"
 CA_FILE: Final = "region.ca.pem"
@@ -76,6 +99,9 @@ CUSTODY: Final = "custody"
 OFFICERS: Final = ("alice", "bob", "carol")
 """Two of them are a quorum."""
 CRYPTO_USER: Final = ("--credentials", "custody/ca.toml", "--password-file", "hsm/passphrase")
+TIME: Final = "time"
+NEW_SHARES: Final = "custody/new-shares"
+NEW_BACKUP: Final = "custody/rotated.backup"
 LOG: Final = "node.log"
 KEYCLUSTER: Final = ("-m", "keycluster")
 START_S_MAX: Final = 60.0
@@ -179,6 +205,7 @@ def runnable(archive: Path, folder: Path) -> Iterator["StoredRegion"]:
     with archive.open("rb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         region = unpack(archive, folder)
+        region.set_clock(time.time())
         try:
             yield region
         finally:
@@ -192,6 +219,7 @@ class StoredRegion:
         """`python` is the interpreter with the Keycluster version to run."""
         self.folder = folder
         self._python = python
+        self._keycluster: tuple[str | Path, ...] = KEYCLUSTER
         self._processes: dict[str, ServerProcess] = {}
         self._hsms: dict[str, ServerProcess] = {}
 
@@ -208,11 +236,26 @@ class StoredRegion:
     def manifest(self) -> Manifest:
         return msgspec.json.decode((self.folder / MANIFEST).read_bytes(), type=Manifest)
 
+    @property
+    def packed_at(self) -> float:
+        return float((self.folder / TIME).read_text())
+
+    def set_clock(self, now: float) -> None:
+        """Sets the Unix time for `keycluster` processes that start later. Their TLS accepts expired certificates."""
+        self._keycluster = (TESTS / "stored/later.py", str((now - time.time()) / 86_400))
+
+    def _command(self, words: tuple[str | Path, ...]) -> tuple[str | Path, ...]:
+        return (self._python, *self._keycluster, *words[2:]) if words[:2] == KEYCLUSTER else (self._python, *words)
+
     def aws_endpoint(self, name: str) -> str:
         return f"http://{load_config(self.config(name)).aws.advertised}"
 
     def config(self, name: str) -> Path:
         return self.folder / name / CONFIG
+
+    def shares(self, directory: str = SHARES) -> list[str]:
+        """Returns the options that give a command enough shares of a recovery key."""
+        return [f"--shares-file={file}" for file in sorted((self.folder / directory).iterdir())[:2]]
 
     def endpoints(self, at: str | None = None, access_key: StoredAccessKey | None = None) -> Endpoints:
         """Returns endpoints for the whole region or one node, by default with the first access key."""
@@ -227,7 +270,7 @@ class StoredRegion:
         """Runs Python to completion, usually with `-m keycluster …`, and returns its output."""
         with self._given_to(for_node) as given:
             done = subprocess.run(
-                [self._python, *words],
+                self._command(words),
                 stdin=given,
                 capture_output=True,
                 text=True,
@@ -258,7 +301,7 @@ class StoredRegion:
                 self._processes[name] = start_node(
                     self.config(name),
                     log=self.folder / name / LOG,
-                    program=(self._python, *program),
+                    program=self._command(program),
                     stdin=given,
                     cwd=self.folder,
                 )
@@ -267,9 +310,18 @@ class StoredRegion:
         """Returns once the HSM node listens."""
         listen = load_hsm_config(config).link.listen
         _wait_for_port(listen, config.stem)
-        log, program = config.with_suffix(".log"), (self._python, *KEYCLUSTER)
+        log, program = config.with_suffix(".log"), self._command(KEYCLUSTER)
         process = self._hsms[config.stem] = start_node(config, is_hsm=True, log=log, program=program, cwd=self.folder)
         process.wait_until(lambda: _is_listening(listen))
+
+    def restore_hsm(self, backup: str, shares: str) -> None:
+        """Restores the HSM cluster on a new member and starts it. Deletes the crypto user's outdated credentials."""
+        lost = self.hsm_configs[0]
+        config = lost.with_stem("hsm-c")
+        config.write_text(lost.read_text().replace(lost.stem, config.stem))
+        self.run(*KEYCLUSTER, "hsm", "restore", backup, "--config", config, *self.shares(shares), *OFFICER)
+        self.start_hsm(config)
+        (self.folder / CUSTODY / "ca.toml").unlink()
 
     async def serve(self) -> None:
         """Returns once all started nodes serve in their configured roles."""
