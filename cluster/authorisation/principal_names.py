@@ -17,8 +17,15 @@ from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN, Identity
 from keycluster.cluster.schema.records import StateReader
 
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"')
-_JSON_TOKEN: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)++|[{{}}]")
-"""A field's name, a run of string values, or a brace. One match for a whole list keeps large policies cheap."""
+_JSON_TOKEN: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)+|[{{}}]")
+"""A field's name, a run of string values, or a brace. One match for a whole list keeps large policies cheap.
+
+The run must not be possessive (`++`). Python 3.11.2, which Debian 12 has, would keep the input that its last, failed
+repetition consumed, and so swallow the next field's name. Principals would then keep their stale ARNs.
+"""
+_JSON_TOKEN_OF_APPLY: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)++|[{{}}]")
+"""The pattern of region version 4, which has that fault. Responses of `apply` are replicated state, so only a new
+region version can correct them: an upgraded node would diverge from one of release 0.4.0 with the same Python."""
 _PRINCIPAL_PATHS: Final = (["Statement", "Principal", "AWS"], ["Statement", "NotPrincipal", "AWS"])
 
 
@@ -49,10 +56,12 @@ def current_arns(state: StateReader, unique_ids: Iterable[tuple[str, str]]) -> d
     return {written: arn for written, unique_id in unique_ids if (arn := current_arn(state, written, unique_id))}
 
 
-def shown_policy(state: StateReader, policy: str, unique_ids: Iterable[tuple[str, str]]) -> str:
+def shown_policy(
+    state: StateReader, policy: str, unique_ids: Iterable[tuple[str, str]], *, in_apply: bool = False
+) -> str:
     """Returns a stored key policy or trust policy, with its principals as `shown_principal` gives them."""
     changed = {arn: shown for arn, unique_id in unique_ids if (shown := shown_principal(state, arn, unique_id)) != arn}
-    return with_renamed_principals(policy, lambda arn: changed.get(arn, arn)) if changed else policy
+    return with_renamed_principals(policy, lambda arn: changed.get(arn, arn), in_apply=in_apply) if changed else policy
 
 
 def with_current_arn(state: StateReader, access_key: AccessKeyRecord) -> AccessKeyRecord:
@@ -61,7 +70,7 @@ def with_current_arn(state: StateReader, access_key: AccessKeyRecord) -> AccessK
     return replace(access_key, principal=arn or access_key.principal)
 
 
-def with_renamed_principals(policy: str, rename: Callable[[str], str]) -> str:
+def with_renamed_principals(policy: str, rename: Callable[[str], str], *, in_apply: bool = False) -> str:
     """Applies `rename` to each AWS principal, and keeps the policy's layout. Returns a malformed policy unchanged.
 
     ARNs in conditions are left alone, because a condition tests the name and doesn't follow a rename.
@@ -87,7 +96,7 @@ def with_renamed_principals(policy: str, rename: Callable[[str], str]) -> str:
         json.loads(policy, parse_int=str, parse_float=str)
     except (ValueError, RecursionError):
         return policy
-    return _JSON_TOKEN.sub(rewrite, policy)
+    return (_JSON_TOKEN_OF_APPLY if in_apply else _JSON_TOKEN).sub(rewrite, policy)
 
 
 def _decoded(string: str) -> str:

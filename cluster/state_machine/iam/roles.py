@@ -62,7 +62,9 @@ def create_role(transition: Transition, body: CreateRole) -> iam.CreateRoleRespo
     new = with_boundary_and_tags(transition, new, body)
     add_identity(transition, new, IdentityKind.ROLE)
     put_holder(transition.state, new, replacing=None)
-    return iam.CreateRoleResponse(role=role_description(transition.state, transition.region.partition, new))
+    return iam.CreateRoleResponse(
+        role=role_description(transition.state, transition.region.partition, new, in_apply=True)
+    )
 
 
 def delete_role(transition: Transition, body: DeleteRole) -> iam.DeleteRoleResponse:
@@ -107,7 +109,7 @@ def update_role_description(transition: Transition, body: UpdateRoleDescription)
     role = targets_of(transition).role(body.role)
     changed = _described(role, body.description)
     put_holder(transition.state, changed, replacing=role)
-    described = role_description(transition.state, transition.region.partition, changed)
+    described = role_description(transition.state, transition.region.partition, changed, in_apply=True)
     if transition.version < features.CURRENT_ARNS.since:
         described = replace(described, assume_role_policy_document=role.trust_policy)
     return iam.UpdateRoleDescriptionResponse(role=described)
