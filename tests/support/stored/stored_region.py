@@ -38,7 +38,6 @@ The nodes' addresses are part of their stored state, so they can't be changed. T
 else uses. If they are in use, the region waits for them.
 """
 
-import fcntl
 import io
 import lzma
 import os
@@ -65,6 +64,7 @@ from keycluster.node.config import load_config
 from keycluster.node.hsm.config import load_hsm_config
 from tests.support.paths import TESTS
 from tests.support.processes import ServerProcess, start_node
+from tests.support.waiting import wait_for
 
 
 def recordings(kind: str) -> dict[str, Path]:
@@ -80,6 +80,7 @@ def newest_in_ci(names: Iterable[str]) -> list[Any]:
     return [*(pytest.param(name, marks=pytest.mark.nightly) for name in older), newest]
 
 
+TURN_S_MAX: Final = 600
 ARCHIVES: Final = recordings("*-node*")
 MANIFEST: Final = "manifest.json"
 ENDPOINTS: Final = "region.json"
@@ -195,15 +196,23 @@ def unpack(archive: Path, folder: Path) -> "StoredRegion":
     return StoredRegion(folder)
 
 
+def _binds(lock: socket.socket, address: str) -> bool:
+    try:
+        lock.bind(address)
+    except OSError:
+        return False
+    return True
+
+
 @contextmanager
 def runnable(archive: Path, folder: Path) -> Iterator["StoredRegion"]:
     """Unpacks a region whose nodes will be started, and kills them on exit.
 
-    All copies of an archive have the same addresses and CA, so a client can't tell their nodes apart. A lock on the
-    archive makes pytest's workers take turns.
+    All copies of an archive have the same addresses and CA, so a client can't tell their nodes apart. So pytest's
+    workers, also those of other checkouts, take turns by binding an abstract socket with the archive's name.
     """
-    with archive.open("rb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with socket.socket(socket.AF_UNIX) as lock:
+        wait_for(lambda: _binds(lock, f"\0keycluster-test-{archive.name}"), seconds_max=TURN_S_MAX)
         region = unpack(archive, folder)
         region.set_clock(time.time())
         try:
