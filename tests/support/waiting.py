@@ -21,6 +21,8 @@ def wait_for(condition, *, seconds_max=SECONDS_MAX, explain=lambda: "timed out")
 
 async def until(condition, *, seconds_max=SECONDS_MAX, every=0.001):
     """Lets other tasks run until `condition`, which may be asynchronous, returns something true."""
+    start = anyio.current_time()
     with anyio.fail_after(seconds_max):
-        while not (await result if inspect.isawaitable(result := condition()) else result):  # noqa: ASYNC110
-            await anyio.sleep(every)
+        while not (await result if inspect.isawaitable(result := condition()) else result):
+            waited = anyio.current_time() - start
+            await anyio.sleep(max(every, min(waited / 20, 0.02)))  # A poll each millisecond takes much of a core.

@@ -13,10 +13,16 @@ from keycluster.cluster.wire.hsm_officer import RevokeCertificate
 from keycluster.node.config import ListenerConfig
 from keycluster.node.hsm.officer.ceremony import renew_member
 from keycluster.node.hsm.state.certificates import ClientCertificate
+from tests.support.node.cheap_argon2 import use_cheap_argon2
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _cheap_argon2(monkeypatch):
+    use_cheap_argon2(monkeypatch)
 
 
 async def new_key(client):

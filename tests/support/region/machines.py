@@ -118,6 +118,8 @@ class Machines:
         wait_for(lambda: what(self.status()), seconds_max=WAIT_S_MAX, explain=self.status)
 
     def until_serves(self, name: str, role: str) -> None:
+        if name in self._nodes:  # Each poll of the status starts a process, which would slow the node's start.
+            self._nodes[name].wait_for_line("node is up")
         self.until(lambda nodes: nodes[name]["lease"] is True and nodes[name]["role"] == role)
 
     def list_node(self, name: str) -> None:
