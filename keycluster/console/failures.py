@@ -85,5 +85,7 @@ async def attempt_all(*calls: Awaitable[Any]) -> list[Outcome[Any]]:
             for index in range(len(calls)):
                 nursery.start_soon(run, index)
     except* SESSION_ENDED as group:
-        raise group.exceptions[0] from None
-    return outcomes
+        ended = group.exceptions[0]
+    else:
+        return outcomes
+    raise ended  # Not in the handler, where Python 3.11.2, which Debian 12 has, would wrap it in a new group.
