@@ -122,7 +122,8 @@ api: $(INSTALLED)
 
 # Installs the pinned packages, checked by their hashes, then this checkout itself, editable and without dependencies.
 $(INSTALLED): requirements.lock pyproject.toml
-	$(PYTHON) -m venv $(VENV)
+	@# An existing venv keeps its interpreter. To change that, remove the venv.
+	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --requirement requirements.lock
 	@# Setuptools warns at length that a folder named like the package hides it. Here that is the package.
 	PYTHONWARNINGS=ignore $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps \

@@ -27,3 +27,5 @@ jobs:
           cache: pip
           cache-dependency-path: requirements.lock
       - run: .ci/run
+        env:
+          PYTHON: python3.11 # The oldest supported version.
