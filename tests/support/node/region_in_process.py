@@ -373,9 +373,11 @@ class _Once:
 
 
 @asynccontextmanager
-async def region_in_process(folder: Path, name: str = "us-east-1") -> AsyncIterator[RegionInProcess]:
+async def region_in_process(
+    folder: Path, name: str = "us-east-1", *, seconds_max: float = 100
+) -> AsyncIterator[RegionInProcess]:
     """Yields an empty region, and stops all of its nodes on exit."""
-    with trio.fail_after(100):
+    with trio.fail_after(seconds_max):
         async with trio.open_nursery() as nursery:
             region = RegionInProcess(folder, nursery, name)
             yield region

@@ -184,7 +184,8 @@ def audited_node(folder: Path) -> Iterator[AuditedNode]:
 
     async def run() -> None:
         try:
-            async with region_in_process(folder) as region:
+            # The node serves all tests of a file, and each of them has its own timeout.
+            async with region_in_process(folder, seconds_max=1_800) as region:
                 await region.found("n0")
                 consensus = region.node("n0").request_server.context.consensus
                 await region.until(lambda: region_version(consensus.view) == KNOWN.newest)
