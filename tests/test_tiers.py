@@ -162,7 +162,7 @@ def test_a_test_that_no_tier_runs_fails(project):
     assert project.failed("--tier=nightly", *options) == {"without_root", "module"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_shards_divide_the_files(project):
     for name in "ab":
         project.add(f"tests/test_{name}.py", f"def test_{name}1(): pass\ndef test_{name}2(): pass")
@@ -181,7 +181,7 @@ def test_malformed_shard_is_refused(argument):
         Shard.parse(argument)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_examples_repeat_whatever_ran_before_unless_fresh_seeds_are_asked_for(project):
     project.add("constants.py", f"NUMBERS = {list(range(7_000, 7_100))}")
     project.add("tests/test_seeded.py", EXAMPLES)

@@ -50,7 +50,7 @@ def test_a_line_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(isinstance(line["faults"], dict) for line in lines)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]) -> None:
     """Only the duration differs, whichever other seeds ran."""
     main(["simulate", "--seeds", "3..6", "--json"])
@@ -60,7 +60,7 @@ def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]
     assert first[5] == alone["trace_sha256"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) -> None:
     """A finding gives status 1, and the printed command reproduces it with the same trace."""
     assert main(["simulate", "--seeds", "1..4"]) == 1
@@ -78,7 +78,7 @@ def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) ->
     assert (line["same_trace"], line["same_code"]) == (True, True)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.CaptureFixture[str]) -> None:
     """It blames the code if that has changed. Otherwise the run isn't deterministic, which is itself a failure."""
     main(["simulate", "--seed", "2", "--no-shrink"])
@@ -100,7 +100,7 @@ def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.Capture
     assert warned == f"keycluster: not as in {path}: {change}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     """Another version of SQLite or Python may behave differently, which isn't the simulator's fault."""
     main(["simulate", "--seed", "2", "--no-shrink"])
@@ -120,7 +120,7 @@ def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) 
     assert (line["same_code"], line["same_versions"], line["same_trace"]) == (True, False, False)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[str]) -> None:
     """The shrunk run's timeline is kept, and so is a user's own file."""
     main(["simulate", "--seed", "2"])
@@ -137,7 +137,7 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
     assert (folder / "core-2.shrunk.replay.html").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("option", "named"),
     [
@@ -177,7 +177,7 @@ def test_a_replay_of_a_run_that_cannot_be_is_refused(
     assert error in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[str]) -> None:
     """A mark that was never hit is always reported, and is a failure with --coverage."""
     arguments = ["simulate", "--seeds", "5..6", "--faults", "loss,crash"]
@@ -189,7 +189,7 @@ def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[s
     assert "--coverage needs at least 1,000 seeds" in warned
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[str]) -> None:
     """That would print a dozen lines above the one that matters."""
     assert main(["simulate", "--seed", "5"]) == 0
@@ -199,7 +199,7 @@ def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[st
     assert told.endswith("nothing found\n")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     """This shows a user how a run looks."""
     assert main(["simulate", "--seed", "5", "--time", "3", "--timeline", "--out", "drawn"]) == 0
@@ -207,7 +207,7 @@ def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[s
     assert {path.name for path in Path("drawn").iterdir()} == {"core-5.txt", "core-5.html"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     """No path is printed for a missing file. A failing run that isn't shrunk is drawn too."""
     assert main(["simulate", "--seed", "5", "--timeline", "--out", "/proc/drawn"]) == 2
@@ -220,7 +220,7 @@ def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[
     assert Path("drawn/core-2.txt").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_failure_that_cannot_be_written_is_told(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -236,7 +236,7 @@ def test_a_failure_that_cannot_be_written_is_told(
     assert "No space left on device" in warned
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -297,7 +297,7 @@ def test_what_cannot_be_done_is_one_line(arguments: list[str], error: str, capsy
     assert error in complaints[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
     """Runs on a terminal with a progress bar. No process is left behind."""
     bar, terminal = pty.openpty()

@@ -33,9 +33,9 @@ def decrypting(rows, paths=()):
     return direct | {path.principal for path in paths if "kms:Decrypt" in path.actions}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("batch", range(BATCHES))
+@pytest.mark.nightly
 def test_the_matrix_and_the_preview_miss_nobody_in_random_accounts(batch):
     counts = Counter()
     for seed in range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE):

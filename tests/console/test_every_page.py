@@ -58,18 +58,21 @@ def check_reveals_nothing(browser, read_views, secrets):
             assert secret not in view.response.text, (secret, view)
 
 
+@pytest.mark.nightly
 def test_a_user_with_few_permissions_sees_nothing_that_the_api_refuses(full, read_views):
     assert sum(MARK in view.response.text for view in read_views) > 20
     browser = full.log_in(full.operator.user("clerk", allow("kms:ListKeys")))
     check_reveals_nothing(browser, read_views, [MARK, "Replicated log"])
 
 
+@pytest.mark.nightly
 def test_another_accounts_data_appears_nowhere(full, read_views):
     keys = [key.key_id for key in full.operator.client.list_keys().keys]
     browser = full.log_in(full.new_account().root)
     check_reveals_nothing(browser, read_views, [MARK, full.operator.root.access_key_id, *keys])
 
 
+@pytest.mark.nightly
 def test_every_link_form_and_command_names_its_region(read_views):
     for view in (view for view in read_views if "html" in view.response.headers["content-type"]):
         values = [value for element in view.dom.walk() for value in element.attributes.values()]
@@ -79,6 +82,7 @@ def test_every_link_form_and_command_names_its_region(read_views):
             assert command.startswith("keycluster --region us-east-1 ") or " PLACE" in command, view
 
 
+@pytest.mark.nightly
 def test_reading_pages_and_reviews_changes_nothing(full, monkeypatch):
     """Links lead to every kind of review, so this also runs their plans."""
     called, real = set(), KeyClient._call

@@ -11,7 +11,7 @@ from tests.support.console.commands import checked
 from tests.support.console.site import WAIT_S_MAX, console_site
 from tests.support.region.dev_region import dev_region
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def wait_for(view, state):

@@ -23,6 +23,8 @@ from tests.support.policy_region import allow, policy
 from tests.support.region.callers import Credentials
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
 
+pytestmark = pytest.mark.nightly
+
 EXAMPLE = ROOT / "examples/object_service"
 PRINCIPAL = "objects.amazonaws.com"
 ACCOUNTS = {"alice": "123456789012", "bob": "210987654321"}

@@ -142,6 +142,7 @@ def test_linked_region_resumes_its_link_and_its_rotations(site):
     assert_all_decrypt(restored, linked)
 
 
+@pytest.mark.nightly
 def test_custom_key_store_is_connected_again_and_has_its_newest_key(site):
     site.start("--regions", LOST, "--hsm", "2")
     lost, store = site.client(LOST), site.dev.read()["hsm"]["custom_key_store_id"]

@@ -19,6 +19,8 @@ from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.support.full import FULL
 from tests.support.region.machines import Machines
 
+pytestmark = pytest.mark.nightly
+
 SECONDS = float(os.environ.get("AUDIT_OUTAGE_SECONDS", "600" if FULL else "3"))
 LOOK_S = max(1.0, SECONDS / 60)
 CALLERS = 16

@@ -75,6 +75,7 @@ def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
     assert "authentic" in machines.run("backup", "verify", "second.backup", "--open", *shares)
 
 
+@pytest.mark.nightly
 def test_a_backup_key_backs_up_into_a_bucket_that_is_restored_from(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

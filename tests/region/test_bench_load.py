@@ -13,6 +13,8 @@ from keycluster import SyncKeyClient
 from keycluster.cli.main import main
 from tests.support.region.dev_region import DevRegion, dev_region
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:

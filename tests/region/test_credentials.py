@@ -301,6 +301,7 @@ def test_a_token_is_used_or_its_fault_is_named(pod, tmp_path, content, result):
 
 
 @pytest.mark.timeout(3_600)
+@pytest.mark.nightly
 def test_a_client_with_only_a_token_survives_expiries_a_new_token_and_a_killed_node(tmp_path, monkeypatch):
     """A full run waits for three sessions of 15 minutes to expire. Otherwise they are renewed early and revoked."""
     if not FULL:

@@ -76,6 +76,7 @@ def test_a_second_dev_in_the_folder_is_refused(region: DevRegion) -> None:
     assert all(node.is_running for node in region.nodes())
 
 
+@pytest.mark.nightly
 async def test_the_same_folder_starts_again_with_its_keys(tmp_path: Path) -> None:
     """SIGTERM stops every process and removes endpoints.json. A restart has the same ports, credentials and keys."""
     region = DevRegion(tmp_path / "region").start()
@@ -97,6 +98,7 @@ async def test_the_same_folder_starts_again_with_its_keys(tmp_path: Path) -> Non
             assert (await client.decrypt(ciphertext_blob=blob)).plaintext == b"from before"
 
 
+@pytest.mark.nightly
 def test_nodes_end_with_a_killed_dev(tmp_path: Path) -> None:
     """SIGKILL of `dev` alone also ends its nodes, even a paused one, and leaves nothing that blocks a restart."""
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
@@ -111,6 +113,7 @@ def test_nodes_end_with_a_killed_dev(tmp_path: Path) -> None:
         assert not {node.pid for node in again.nodes()} & {node.pid for node in nodes}
 
 
+@pytest.mark.nightly
 def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
     """SIGINT to the process group, as from a terminal, stops everything cleanly and without a traceback."""
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
@@ -136,6 +139,7 @@ def test_a_lost_node_is_no_new_region(tmp_path: Path) -> None:
     assert Path(region.read()["ca_file"]).read_text() == ca
 
 
+@pytest.mark.nightly
 def test_dev_goes_on_while_any_node_lives(tmp_path: Path) -> None:
     """Dead nodes aren't restarted. When the last one dies, `dev` removes endpoints.json and exits with status 1."""
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
@@ -152,6 +156,7 @@ def test_dev_goes_on_while_any_node_lives(tmp_path: Path) -> None:
         region.stop()
 
 
+@pytest.mark.nightly
 async def test_two_regions_with_given_credentials_and_ports(tmp_path: Path) -> None:
     """Each region has nodes, keys and a CA of its own; one access key is the root of the account in both."""
     options = ("--regions", "us-east-1,eu-west-1", "--nodes", "1", "--account", "000000000007")
@@ -266,6 +271,7 @@ def test_a_folder_that_cannot_be_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.6, 1.1, 1.7, 2.4] if FULL else [1.1])
+@pytest.mark.nightly
 def test_a_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -> None:
     """After SIGKILL at any point of founding and joining, the same command completes the region."""
     region = DevRegion(tmp_path / "region", "--nodes", "2")

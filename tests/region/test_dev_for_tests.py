@@ -82,6 +82,7 @@ def test_seeded_keys_have_the_given_material_and_settings(tmp_path):
         assert kms.list_resource_tags(KeyId=disabled)["Tags"] == [{"TagKey": "team", "TagValue": "a"}]
 
 
+@pytest.mark.nightly
 def test_an_existing_region_takes_changed_settings_but_no_other_keys(tmp_path):
     seed, folder = tmp_path / "seed.toml", tmp_path / "region"
     seed.write_text(key_entry(policy="{}"))
@@ -106,6 +107,7 @@ def test_an_existing_region_takes_changed_settings_but_no_other_keys(tmp_path):
         assert f"{reason} in region us-east-1" in refused.stderr
 
 
+@pytest.mark.nightly
 def test_listen_changes_the_address_of_an_existing_region(tmp_path):
     with dev_region(tmp_path / "region", "--nodes", "1"):
         pass
@@ -135,7 +137,7 @@ with subprocess.Popen([sys.executable, "-m", "keycluster", "dev", "--nodes=2", "
 """
 
 
-@pytest.mark.needs_host
+@pytest.mark.nightly
 def test_all_nodes_serve_plain_http_beyond_loopback_with_a_warning_and_leave_no_directory(tmp_path):
     namespace = ["unshare", "--map-root-user", "--net", "sh", "-c"]
     set_up = "ip link set lo up && ip address add 10.0.0.1/32 dev lo"
@@ -165,6 +167,7 @@ def test_a_region_that_cannot_start_says_why(tmp_path):
         pass
 
 
+@pytest.mark.nightly
 def test_the_region_stops_when_its_tests_are_killed(tmp_path):
     program = "from keycluster.testing import local_region\nwith local_region(): print(flush=True); input()"
     with subprocess.Popen(
@@ -246,6 +249,7 @@ def test_environment(keycluster_account_env, run):
 
 
 @pytest.mark.timeout(900 if FULL else 120)
+@pytest.mark.nightly
 def test_many_tests_under_xdist_each_have_an_account_and_leave_no_connections(tmp_path):
     count = 3_000 if FULL else 100
     (tmp_path / "test_many.py").write_text(TESTS_WITH_ONE_ALIAS.format(count=count))

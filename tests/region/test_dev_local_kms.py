@@ -37,6 +37,7 @@ def test_key_pairs_have_the_files_private_keys_and_local_kmss_arns(seed):
             ec_key.public_key().verify(load_private_key(client, key_id(number)).sign(b"m", ecdsa), b"m", ecdsa)
 
 
+@pytest.mark.nightly
 def test_ciphertexts_outlive_the_region_and_every_backing_key_decrypts(seed):
     def encrypt_with(backing_key):
         seed.write_text(seed_text(entry(1, backing_key) + entry(2, OLD, metadata=[EXTERNAL])))
@@ -53,6 +54,7 @@ def test_ciphertexts_outlive_the_region_and_every_backing_key_decrypts(seed):
         assert kms.describe_key(KeyId=key_id(1))["KeyMetadata"]["CurrentKeyMaterialId"] == opened[1]["KeyMaterialId"]
 
 
+@pytest.mark.nightly
 def test_settings_are_applied_also_after_a_change_and_losses_are_printed(seed, tmp_path):
     for description in ("first", "second"):
         aes = entry(1, OLD, OLD, metadata=[f"Description: {description}"], more=["NextKeyRotation: 2019-09-12"])

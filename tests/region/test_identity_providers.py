@@ -71,6 +71,7 @@ def failing(region):
     return float(line.split()[-1])
 
 
+@pytest.mark.nightly
 def test_rotation_needs_no_operator_and_a_failure_is_visible(region, cli, server):
     server.bearer_token = "secret-" + "x" * 2_000
     Path("token").write_text(server.bearer_token + "\n")

@@ -27,6 +27,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     made.end()
 
 
+@pytest.mark.nightly
 async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> None:
     """Runs init, node, token, join, status and remove on three machines, one sealed by a piped passphrase."""
     for name, az, seal in (("a1", "room-a", "key-file"), ("b1", "room-b", "passphrase"), ("c1", "room-c", "key-file")):
@@ -133,6 +134,7 @@ def test_init_loses_no_access_key(machines: Machines) -> None:
     assert not machines.endpoints.exists()
 
 
+@pytest.mark.nightly
 def test_mistakes_are_one_line(machines: Machines) -> None:
     """An operator's mistake gives a one-line error and status 1, and creates nothing."""
     machines.configure("a1", az="room-a", role="learner")

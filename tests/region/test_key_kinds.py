@@ -108,6 +108,7 @@ async def repeat(count: int, at_once: int, call: Callable[[], Awaitable[object]]
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 async def test_the_leader_stays_free_for_others_while_an_account_keeps_it_busy_with_rsa(region, tmp_path) -> None:
     """Timings are checked only with KEYCLUSTER_MEASURE=1, on an idle machine."""
     turns, keys, signatures = (5, 20, 2000) if MEASURES else (1, 2, 100)

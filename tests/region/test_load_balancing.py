@@ -98,6 +98,7 @@ def node(stopped: DevRegion) -> Iterator[LoneNode]:
     stopped.stop()
 
 
+@pytest.mark.nightly
 def test_all_processes_follow_the_operators_certificate(node: LoneNode, tmp_path) -> None:
     ca = CompanyCa(tmp_path)
     node.ca_file = ca.root_file

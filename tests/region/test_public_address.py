@@ -110,6 +110,7 @@ def test_the_ca_that_is_handed_out_verifies_the_operators_certificate(tmp_path, 
         assert list_keys(json.loads(run(region, "env", "--json").out))["Keys"] == []
 
 
+@pytest.mark.nightly
 def test_generated_configurations_have_the_current_nodes(tmp_path, run):
     with dev_region(tmp_path / "region", "--tls") as region:
         nodes, outdated = region.nodes(), tmp_path / "outdated.json"

@@ -263,6 +263,7 @@ def assert_three_more_may_connect(machines: Machines) -> None:
         connection(machines)
 
 
+@pytest.mark.nightly
 async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(machines: Machines) -> None:
     machines.start("a1")
     async with servers_of(machines.endpoints, "a1") as (first, second):

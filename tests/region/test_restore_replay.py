@@ -233,6 +233,7 @@ class NameHistory:
         return {user.user_id: (user.user_name, tags[user.user_id], f'"{user.arn}"' in text) for user in left}
 
 
+@pytest.mark.nightly
 def test_one_replay_follows_any_history_of_names_and_reports_an_orphaned_key(machines: Machines) -> None:
     configure(machines, "a")
     machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")

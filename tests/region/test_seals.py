@@ -77,6 +77,7 @@ def test_a_node_waits_for_any_of_its_seals(tmp_path, monkeypatch):
         assert not any(text in machines.log("a") for text in (SECRET, SECRET[::-1], PASSPHRASE, "Traceback"))
 
 
+@pytest.mark.nightly
 def test_a_key_in_another_region_seals_a_node(tmp_path):
     with sealed_machines(tmp_path / "root") as root:
         root.prepare("r", region="root-1")
@@ -138,6 +139,7 @@ def test_a_running_node_reports_its_dead_seal_and_gets_a_new_one(tmp_path):
         assert {(change["userId"], *change["seals"]) for change in changes()} == {(os.geteuid(), "new (key-file)")}
 
 
+@pytest.mark.nightly
 def test_a_key_in_another_region_needs_no_fast_name_server(tmp_path, monkeypatch):
     with sealed_machines(tmp_path / "root") as root:
         file = root.prepare("r", region="root-1") / "node.toml"
@@ -156,6 +158,7 @@ def test_a_key_in_another_region_needs_no_fast_name_server(tmp_path, monkeypatch
             assert secrets_in(config) == SECRETS
 
 
+@pytest.mark.nightly
 def test_a_running_node_takes_the_old_passphrase_first(tmp_path):
     old, new, typo = b"the old passphrase\n", b"the new passphrase\n", b"the old passphrasr\n"
     with sealed_machines(tmp_path) as machines:

@@ -17,7 +17,7 @@ def explain(seed, violations):
     return "\n".join(f"seed {seed}: {rule}, after:\n" + "\n".join(steps) for rule, steps in violations.items())
 
 
-@pytest.mark.parametrize("first_seed", range(0, 5_000 if FULL else 200, BATCH))
+@pytest.mark.parametrize("first_seed", range(0, 5_000 if FULL else BATCH, BATCH))
 def test_no_history_breaks_a_rule(first_seed):
     for seed in range(first_seed, first_seed + BATCH):
         violations = History(seed).run()
@@ -39,7 +39,7 @@ def test_keys_that_a_drop_by_version_3_has_separated_need_not_agree(seed):
     assert not {rules.FORGOTTEN, rules.DIVERGED} & {*violations}, explain(seed, violations)
 
 
-@pytest.mark.parametrize("first_seed", range(0, 2_000 if FULL else 200, BATCH))
+@pytest.mark.parametrize("first_seed", range(0, 2_000 if FULL else BATCH, BATCH))
 def test_a_drop_by_version_3_survives_the_upgrade_whatever_the_other_regions_believe(first_seed):
     for seed in range(first_seed, first_seed + BATCH):
         history = History(3 * seed + 1, versions=(3, 3, 3))  # These seeds have generated material.
@@ -57,6 +57,7 @@ def test_a_drop_by_version_3_survives_the_upgrade_whatever_the_other_regions_bel
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.nightly
 def test_the_histories_find_the_faults_of_version_3():
     unfound = {rules.READMITTED, rules.TAKEN_OVER, rules.UNREADABLE, rules.DELETION, rules.PHANTOM, rules.STUCK}
     for seed in range(1_000):

@@ -66,7 +66,7 @@ def random_step(regions, rng, in_flight, *, is_forced):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first_seed", range(0, 1_000 if FULL else 40, 20))
+@pytest.mark.parametrize("first_seed", range(0, 1_000 if FULL else 20, 20))
 @pytest.mark.parametrize("is_forced", [False, True], ids=["unforced", "with forced promotions"])
 @pytest.mark.parametrize("versions", [(3, 3, 3), (4, 4, 4)], ids=["version 3", "version 4"])
 def test_regions_converge_and_lose_no_material(first_seed, is_forced, versions):

@@ -39,7 +39,7 @@ async def test_other_tasks_run_until_a_process_ends() -> None:
         assert await wait_for_end(child) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_region_starts_where_os_has_no_functions_for_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lacks = "import os\nfor name in 'memfd_create', 'MFD_CLOEXEC', 'pidfd_open':\n    vars(os).pop(name, None)\n"
     (tmp_path / "sitecustomize.py").write_text(lacks)

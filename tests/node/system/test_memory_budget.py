@@ -74,7 +74,7 @@ async def replies(trail, question, memory_mib):
         return found
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_report_needs_less_memory_than_one_file(trail):
     *_, part, last = await replies(
         trail, messages.CountUsage(ACCOUNT, time.time(), (), may_refresh=True), READER_BYTES_MIN // MIB
@@ -84,14 +84,14 @@ async def test_a_report_needs_less_memory_than_one_file(trail):
     assert sum(month.calls for month in report.months) == RECORDS
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_search_works_within_its_share_and_fails_cleanly_beyond(trail):
     search = messages.Search(ACCOUNT, LookupEventsRequest(principal=f"user/{RARE_USER}"))
     assert len((await replies(trail, search, READER_BYTES_MIN // MIB))[-1].response.events) == 1
     assert "too large" in (await replies(trail, search, 24))[-1].message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_verification_needs_less_memory_than_one_file(trail):
     *_, part, last = await replies(trail, messages.Verify(ACCOUNT, time.time(), 2, None, None), READER_BYTES_MIN // MIB)
     assert last == messages.Finished()
@@ -99,7 +99,7 @@ async def test_a_verification_needs_less_memory_than_one_file(trail):
     assert (report.files, report.findings) == (1, ())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_verification_beyond_its_share_gives_advice(tmp_path):
     write_trail(tmp_path, ACCOUNT, records=3, seconds=300, keys=1)
     os.truncate(next(tmp_path.rglob("*.gz")), 100 * MIB)

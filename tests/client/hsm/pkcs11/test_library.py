@@ -244,6 +244,7 @@ def test_wrong_pins_lock_the_user_and_a_reset_logs_it_out(members):
         assert not [line for line in app.warnings if PASSWORD in line or " one" in line]
 
 
+@pytest.mark.nightly
 def test_a_login_outlives_a_lockout(members):
     members.set_user("dave")
     with (
@@ -302,6 +303,7 @@ def test_a_signature_survives_the_death_of_its_member_and_blocks_no_other_thread
         members.wait_until_serving(victim)
 
 
+@pytest.mark.nightly
 def test_a_session_outlives_an_outage_of_all_members(members, credentials):
     with application(credentials, timeout_s=1) as app:
         session = app.log_in()

@@ -388,6 +388,7 @@ async def rotate_with(hsm, tenant, name, status=0):
 
 
 @pytest.mark.parametrize("loss", ["after the rotation", "at its start"])
+@pytest.mark.nightly
 async def test_the_survivors_of_all_rotated_members_are_rotated_again(tmp_path, hsm, loss):
     async with hsm_cluster(tmp_path / "members", azs="abc") as cluster:
         first, ciphertext = cluster.tenant, await make_key(cluster, LATER)

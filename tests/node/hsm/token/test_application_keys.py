@@ -95,6 +95,7 @@ async def token(kind: TokenKind, members: list[Path], nursery):
     return token
 
 
+@pytest.mark.nightly
 async def test_an_existing_member_gets_the_masking_keys_and_every_type_of_key(kind, members) -> None:
     first, second = [await new_token(kind, folder) for folder in members]
     async with opened(first, second):
