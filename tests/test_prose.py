@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
 SOURCE = ("client", "cluster", "node", "simulations", "keycluster/cli", "tools", "examples")
 FRAGMENT = re.compile(r"\s*(What|Who|How|Of|By|For)\b")
@@ -34,6 +36,7 @@ def what_per_1000_words(texts: Iterable[str]) -> float:
     return 1000 * words.count("what") / len(words)
 
 
+@pytest.mark.slow
 def test_few_docstrings_begin_like_a_question_or_a_fragment() -> None:
     """Name the thing ("The lease's expiry time") instead of describing it ("How long it may serve")."""
     docstrings, _ = source_prose()
@@ -41,6 +44,7 @@ def test_few_docstrings_begin_like_a_question_or_a_fragment() -> None:
     assert len(fragments) <= FRAGMENTS_MAX, "\n".join(fragments)
 
 
+@pytest.mark.slow
 def test_comments_rarely_say_what() -> None:
     docstrings, comments = source_prose()
     assert what_per_1000_words((*docstrings.values(), *comments)) <= WHAT_PER_1000_WORDS_MAX

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from keycluster.cli.tree import MODULES
 from tests.support.paths import TESTS
 from tests.support.region.dev_region import dev_region
@@ -31,6 +33,7 @@ def test_help_imports_no_command() -> None:
     assert call("--help")[1] & {*UNUSED, *COMMAND_MODULES, "msgspec", "asyncio"} == set()
 
 
+@pytest.mark.slow
 def test_common_calls_import_only_what_they_use(tmp_path: Path) -> None:
     with dev_region(tmp_path / "region", "--nodes", "1") as region:
 

@@ -101,6 +101,7 @@ def run(system, code, *arguments, **options):
     return done.stdout
 
 
+@pytest.mark.nightly
 def test_client_commands_work(system, region, tmp_path):
     content = b"one\r\ntwo\n\x1a"
     (tmp_path / "plain").write_bytes(content)

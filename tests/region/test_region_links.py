@@ -26,6 +26,7 @@ def states(dev):
     return {(name, one["peer_region"]): one["state"] for name, region in regions.items() for one in region["links"]}
 
 
+@pytest.mark.nightly
 def test_operators_replace_a_link_and_dev_links_a_third_region(tmp_path):
     with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST}", "--nodes", "1") as dev:
         assert states(dev) == {(EAST, WEST): "active", (WEST, EAST): "active"}

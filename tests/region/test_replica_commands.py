@@ -137,6 +137,7 @@ def restore_home(tmp_path, request):
     return machines
 
 
+@pytest.mark.nightly
 def test_a_restored_region_gets_clients_back_once_confirmed_and_can_drop_forgotten_replicas(pair, tmp_path, request):
     key = pair.create_key()
     pair.run("recovery-key create --shares 1/1 --shares-to shares")
@@ -167,6 +168,7 @@ def replayed_home(pair, tmp_path, request):
 
 @pytest.mark.nightly
 @pytest.mark.timeout(400)
+@pytest.mark.nightly
 def test_a_replay_repeats_a_drop_that_the_region_learnt_from_the_primary(tmp_path, capfd, monkeypatch, request):
     with ExitStack() as stack:
         dev = stack.enter_context(dev_region(tmp_path / "dev", "--regions", f"{HOME},{OTHER},stolen", "--nodes", "1"))
@@ -183,6 +185,7 @@ def test_a_replay_repeats_a_drop_that_the_region_learnt_from_the_primary(tmp_pat
             assert replicas(restored, key) == [HOME]
 
 
+@pytest.mark.nightly
 def test_a_replay_repeats_a_drop_unless_the_region_was_readmitted(pair, tmp_path, request):
     dropped, readmitted = pair.replicated_key(), pair.replicated_key()
     pair.run("recovery-key create --shares 1/1 --shares-to shares")

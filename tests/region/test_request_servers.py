@@ -34,6 +34,8 @@ from tests.support.region.dev_region import REGION, DevRegion, dev_region, round
 from tests.support.region.machines import WAIT_S_MAX, Machines
 from tests.support.region.team import try_encrypt
 
+pytestmark = pytest.mark.nightly
+
 LEASE_S = 1.0
 PAUSED_EVERY = 10
 
@@ -263,7 +265,6 @@ def assert_three_more_may_connect(machines: Machines) -> None:
         connection(machines)
 
 
-@pytest.mark.nightly
 async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(machines: Machines) -> None:
     machines.start("a1")
     async with servers_of(machines.endpoints, "a1") as (first, second):

@@ -294,6 +294,7 @@ ABORTS = "import os, resource; resource.setrlimit(resource.RLIMIT_CORE, (-1, -1)
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.nightly
 def test_a_node_leaves_no_core_dump(tmp_path: Path) -> None:
     """Its core limit is 0. Even if root lifts the limit, an aborting node leaves no dump."""
     with dev_region(tmp_path / "region") as region:

@@ -4,6 +4,8 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.region.prometheus import program
 from tests.support.shipped_monitoring import RULES_FILE
 
@@ -58,6 +60,7 @@ def series(metric: str, node: str) -> str:
     return f'keycluster_{name}{{job="keycluster",instance="{node}",{labels}}}'
 
 
+@pytest.mark.nightly
 def test_each_unprotected_state_fires_exactly_its_alert(tmp_path: Path) -> None:
     tests = [
         {

@@ -3,6 +3,8 @@
 import json
 import subprocess
 
+import pytest
+
 from tests.support.region.prometheus import program
 from tests.support.shipped_monitoring import RULES, RULES_FILE
 
@@ -61,6 +63,7 @@ def series(selector, value, node):
     return {"series": f'{name}{{job="keycluster-hsm-1",instance="{node}",{labels}}}', "values": values}
 
 
+@pytest.mark.nightly
 def test_each_fault_fires_exactly_its_alerts(tmp_path):
     tests = [
         {

@@ -84,7 +84,7 @@ def aws_seal(tmp_path, monkeypatch):
     return lambda key, url: f'[seal]\nkind = "kms"\nkey = {json.dumps(key)}\nurl = "{url}"\n'
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_key_in_aws_opens_only_its_own_node(tmp_path, aws_seal):
     with moto_server() as url:
         kms = boto3.Session().client("kms", endpoint_url=url, region_name="eu-west-1")

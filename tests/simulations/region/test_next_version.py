@@ -17,12 +17,12 @@ from tests.support.full import FULL
 PATCH = (Path(__file__).parent / "next_version.patch").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kinds", "seeds"),
     [
         ((FaultKind.UPGRADE, FaultKind.TRANSFER, FaultKind.COMPACT), 2 if FULL else 1),
-        pytest.param(None, 40 if FULL else 4, marks=pytest.mark.nightly),
+        (None, 40 if FULL else 4),
     ],
 )
 @pytest.mark.timeout(2_400)  # A seed with all faults takes over 20 s on a slow machine.

@@ -14,7 +14,7 @@ from keycluster.simulations.runs import RunSpec, Simulator
 from tests.support.full import FULL
 from tests.support.simulations.region.quiet_region import in_region
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 VERSION_3 = Release(Versions(1, 3), run.THIS_RELEASE.apply_entry)
 FAST_CLOCKS_SEED = 4

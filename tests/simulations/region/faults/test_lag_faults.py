@@ -86,6 +86,7 @@ def test_change_waits_for_the_member_and_is_acted_on_by_it(lagged: Lagged) -> No
     assert LEASE_NS // 2 < max(waited) < LOOK_SECONDS * SECOND
 
 
+@pytest.mark.nightly
 def test_some_members_are_overtaken(lagged: Lagged) -> None:
     """The others have compacted their logs past these members, which catch up by snapshot."""
     assert [record for record in lagged.trace.records() if record.what == "snapshot"]
