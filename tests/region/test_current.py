@@ -55,7 +55,7 @@ async def test_a_disabled_key_works_nowhere(region: DevRegion) -> None:
 @pytest.mark.timeout(600)
 async def test_a_disabled_key_works_nowhere_with_learners(tmp_path: Path) -> None:
     """Learners serve under the same leases as voters."""
-    count = 1000
+    count = rounds(1000, 50)
     with dev_region(tmp_path / "region", "--nodes", "4", "--learners", "1") as region:
         assert [node.role for node in region.nodes()] == ["voter", "voter", "voter", "learner"]
         disabled, enabled = await disable_and_encrypt_everywhere(region, count)

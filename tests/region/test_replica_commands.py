@@ -168,7 +168,6 @@ def replayed_home(pair, tmp_path, request):
 
 @pytest.mark.nightly
 @pytest.mark.timeout(400)
-@pytest.mark.nightly
 def test_a_replay_repeats_a_drop_that_the_region_learnt_from_the_primary(tmp_path, capfd, monkeypatch, request):
     with ExitStack() as stack:
         dev = stack.enter_context(dev_region(tmp_path / "dev", "--regions", f"{HOME},{OTHER},stolen", "--nodes", "1"))
