@@ -44,11 +44,12 @@ def _own_umask() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _short_collections() -> None:
+def _short_collections(request: pytest.FixtureRequest) -> None:
     """Exempts the objects that outlive a test file from garbage collection.
 
     A full collection over all of pytest's objects pauses the process for longer than the lease of a node that runs in
     it.
     """
-    gc.collect()
+    # A simulated run unfreezes all objects, so a full collection after it would add a second to each of these files.
+    gc.collect(1 if request.path.is_relative_to(Path(__file__).with_name("simulations")) else 2)
     gc.freeze()

@@ -7,6 +7,8 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from keycluster.cli.main import build_parser
 from keycluster.cli.old_spellings import RENAMED_COMMANDS
 from tests.support.runbook.page import blocks
@@ -140,6 +142,7 @@ def test_index_lists_every_page() -> None:
     assert listed == {f"{path.parent.name}/{path.name}" for path in (ROOT / "docs").glob("*/*.md")}
 
 
+@pytest.mark.slow
 def test_troubleshooting_quotes_real_messages() -> None:
     """Each message in a first column is part of a string in the product, with `…` for a value that is filled in."""
     product = [text for path, text in sources() if path.relative_to(ROOT).parts[0] not in ("tests", "simulations")]

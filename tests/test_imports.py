@@ -30,6 +30,7 @@ def test_no_command_imports_another_command(graph):
     assert [pair for pair in permutations(commands, 2) if graph.chain_exists(*pair)] == []
 
 
+@pytest.mark.slow
 def test_no_test_is_imported():
     found = []
     for path in TESTS.rglob("*.py"):

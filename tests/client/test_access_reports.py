@@ -100,6 +100,7 @@ def test_a_path_names_each_role_and_hides_the_other_accounts_principals(region):
     assert (filtered.principals, [path.principal for path in filtered.paths]) == ((), [ann.principal])
 
 
+@pytest.mark.slow
 def test_pages_of_any_size_give_the_same_report(monkeypatch):
     world = RandomAccounts(3)
     whole = RegionClient(world.region).run(key_access, world.key)

@@ -514,6 +514,7 @@ async def calls_to_a_slow_node(outcomes: list[bool]):
         connection.close()
 
 
+@pytest.mark.slow
 async def test_calls_still_succeed_in_a_lasting_overload(autojump_clock) -> None:
     outcomes, capacity = [], 2_000
     async with calls_to_a_slow_node(outcomes) as (call, callers):

@@ -208,6 +208,7 @@ def test_a_rejection_without_a_new_key_is_raised_with_the_cause(run, region_of):
     run(main)
 
 
+@pytest.mark.slow
 def test_opening_names_the_providers_error_or_the_unreachable_nodes(run, region_of):
     async def main():
         async with region_of(1) as region:
@@ -233,6 +234,7 @@ def test_a_node_without_the_anonymous_login_is_named_as_too_old(run, region_of, 
     run(main)
 
 
+@pytest.mark.slow
 def test_a_login_with_a_token_leaves_a_silent_node(run, region_of, tmp_path):
     (tmp_path / "token").write_text("e30.e30.e30")
 
@@ -326,6 +328,7 @@ def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of
     run(main)
 
 
+@pytest.mark.slow
 def test_short_lived_clients_share_one_wait_for_a_source_that_hangs(run, region_of, clock, monkeypatch):
     class Moved(Source):
         async def _reload(self):

@@ -94,6 +94,7 @@ def test_an_interrupted_restore_is_done_again(tmp_path: Path, backup: OpenedBack
         restore(config, backup)
 
 
+@pytest.mark.slow
 def test_a_restore_does_not_hold_the_deleted_request_outcomes_in_memory(tmp_path: Path, backup: OpenedBackup) -> None:
     count, outcome = 4_000, bytes(4_000)
     disk, copy = ENVIRONMENT.disk, tmp_path / "copy"

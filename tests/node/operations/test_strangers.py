@@ -161,6 +161,7 @@ def test_an_untrusted_token_learns_nothing_of_providers(
         scene.ask("iam:DeleteOpenIDConnectProvider", OpenIDConnectProviderArn=provider_arn)
 
 
+@pytest.mark.slow
 def test_a_filter_of_grants_does_not_reveal_another_accounts_users(regions: Regions) -> None:
     user = f"arn:aws:iam::{OWNER}:user/{Scene(regions[0]).user()['UserName']}"
     calls = [

@@ -48,6 +48,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+@pytest.mark.slow
 def test_patch_changes_what_its_head_says(bug: PlantedBug, original: Path, tmp_path: Path) -> None:
     """It applies to the current code, and changes only the definitions that its header lists."""
     paths = sorted({place.path for place in bug.places})

@@ -34,6 +34,7 @@ SECRETS = TokenSecrets.derive(SECRET)
 KILLED_KEYS = 200 if FULL else 12
 
 
+@pytest.mark.slow
 async def test_a_process_killed_while_it_makes_a_key(softhsm_token: Path, faults: Faults) -> None:
     """The call is carried out by the next process."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
