@@ -119,7 +119,8 @@ def test_automation_runs_every_tier_without_skips():
     assert [command for command in commands if "--no-skips" not in command] == []
     assert set(re.findall(r"--tier (\w+)", " ".join(commands))) == set(Tier) - {Tier.INTEGRATIONS}
     assert any(" tests/compiled " in command for command in commands)
-    assert any(" tests/integrations" in command for command in pytest_commands_of(".github/workflows/weekly.yml"))
+    [integrations] = [one for one in pytest_commands_of(".github/workflows/weekly.yml") if " tests/integrations" in one]
+    assert "--no-skips" in integrations
 
 
 @pytest.mark.slow

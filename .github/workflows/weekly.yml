@@ -52,7 +52,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make softhsm test-integrations
+      - run: make softhsm test-integrations TEST_OPTIONS=--no-skips
 
   newest:
     runs-on: ubuntu-24.04
