@@ -110,7 +110,7 @@ def test_no_error_quotes_a_passphrase(key: Key, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=150, derandomize=True, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_a_share_is_found_after_any_damaged_one(key: Key, data: st.DataObject) -> None:
     """Words are lost, added or mistyped, the lines have any length, and nothing separates the two shares."""

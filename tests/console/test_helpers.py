@@ -36,7 +36,7 @@ def test_a_login_never_leads_to_another_site(wanted):
     assert local_path(wanted) == "/"
 
 
-@settings(max_examples=30, derandomize=True)
+@settings(max_examples=30)
 @given(st.text(min_size=1))
 def test_a_link_carries_any_value(value):
     path, _, query = url("/keys", value, q=value).partition("?")
@@ -50,7 +50,7 @@ def test_a_number_out_of_range_is_explained(value):
         Fields([("days", value)]).integer("days", 30, least=7, most=30)
 
 
-@settings(max_examples=30, derandomize=True)
+@settings(max_examples=30)
 @given(st.lists(st.integers(0, 10**9), max_size=40))
 def test_columns_stay_inside_the_plot(values):
     chart = column_chart([str(value) for value in values], {"calls": values})

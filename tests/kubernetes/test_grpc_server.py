@@ -232,7 +232,7 @@ MUTATED = st.builds(
 
 
 @pytest.mark.slow
-@settings(max_examples=400, derandomize=True)
+@settings(max_examples=400)
 @given(st.just(VALID) | MUTATED, st.lists(FRAMES, max_size=4), st.booleans())
 def test_no_bytes_crash_the_server_or_leave_a_call_running(start, frames, in_one_read):
     async def run():

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.authorisation.principal_names import with_renamed_principals
@@ -21,7 +21,6 @@ def rename(arn: str) -> str:
     return NEW if arn == OLD else arn
 
 
-@settings(derandomize=True)
 @given(
     sid=st.text('{}[]":\\é') | st.just(OLD),
     element=st.sampled_from(["Principal", "NotPrincipal"]),

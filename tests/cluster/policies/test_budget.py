@@ -35,7 +35,7 @@ STEPS_PER_CALL = 25
 """No call of a function, built-in or not, may be charged with fewer steps than this."""
 DECISION_BYTES_MAX = 16 << 20
 
-searching = settings(derandomize=True, max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+searching = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 def asking(context: dict[str, str]) -> AccessRequest:

@@ -137,7 +137,7 @@ KEY_POLICIES = st.lists(
 )
 LIMIT = st.builds(lambda kind, some: limit(kind, *some), st.sampled_from(LimitKind), POLICIES)
 LIMITS = st.lists(LIMIT, max_size=2)
-EXAMPLES = settings(max_examples=3_000 if FULL else 60, derandomize=True, deadline=None)
+EXAMPLES = settings(max_examples=3_000 if FULL else 60, deadline=None)
 
 
 def allowed_requests(on_key, own, limits):

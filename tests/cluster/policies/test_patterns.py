@@ -32,7 +32,7 @@ def plainly(pattern: str, value: str) -> bool:
 
 
 @pytest.mark.slow
-@settings(derandomize=True, max_examples=300, deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
 def test_a_pattern_matches_by_the_rule(pattern: str, value: str) -> None:
     def matches(text: str, *patterns: str) -> bool:
@@ -140,7 +140,7 @@ def test_a_refusal_quotes_a_bounded_part_of_the_policy() -> None:
     assert len(refused.value.message) == 1000
 
 
-@settings(max_examples=500, derandomize=True)
+@settings(max_examples=500)
 @given(st.lists(st.sampled_from([*"abc*?", "***"]), max_size=10).map("".join), st.text("ab", max_size=5))
 def test_the_patterns_of_a_name_are_those_that_match_it(pattern, name):
     assert PatternsOf(name).includes(pattern) is plainly(pattern, name)

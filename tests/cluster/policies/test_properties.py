@@ -21,7 +21,7 @@ from tests.support.cluster.policies.context import (
     read_policy,
 )
 
-quick = settings(derandomize=True, max_examples=60, deadline=None)
+quick = settings(max_examples=60, deadline=None)
 
 PRINCIPALS = [
     "*",

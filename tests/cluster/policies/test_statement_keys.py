@@ -105,7 +105,7 @@ CONDITIONS = st.dictionaries(
 STATEMENTS = st.builds(statement, st.sampled_from(["Allow", "Allow", "Deny"]), Condition=CONDITIONS)
 
 
-@settings(max_examples=100, derandomize=True)
+@settings(max_examples=100)
 @given(st.lists(STATEMENTS, min_size=1, max_size=2))
 def test_an_accepted_policy_allows_no_more_than_it_would_with_any_value_of_the_key(statements):
     try:
@@ -169,7 +169,7 @@ def test_tagging_actions_cost_no_more_to_read_than_another_services(element, oth
     assert tagging.read_steps == ignored.read_steps
 
 
-@settings(max_examples=300, derandomize=True)
+@settings(max_examples=300)
 @given(st.tuples(*(st.sampled_from([one] * 8 + ["?", "*", "**", f"*{one}", "", "e"]) for one in "getresources")))
 def test_a_pattern_names_get_resources_as_a_shell_would(pieces):
     pattern = "".join(pieces)

@@ -112,7 +112,7 @@ def test_usual_statements_are_accepted(statement):
     assert not problem(SAFE, statement)
 
 
-@settings(derandomize=True, max_examples=200, deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(
     st.sampled_from([name for name in OPERATORS if name.startswith("String")]),
     st.sampled_from(["", "repo:", "repo:example", "repo:example/"]),

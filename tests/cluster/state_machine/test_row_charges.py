@@ -103,7 +103,7 @@ def write(machine: Upgrading, keys: list[str], kind: int, number: int) -> None:
     machine.apply(bodies[kind], caller=machine.region_speaks if kind == 9 else None)
 
 
-@settings(derandomize=True, max_examples=40, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(WRITES, WRITES, st.integers(0, 3))
 def test_each_row_is_charged_once_whenever_it_is_written(
     before: list[tuple[int, int]], after: list[tuple[int, int]], surveyed: int

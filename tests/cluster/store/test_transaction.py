@@ -53,7 +53,7 @@ def take(tx, rows, all_steps) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=120, derandomize=True)
+@settings(max_examples=120)
 @given(steps, st.sampled_from([0, transaction.HELD_BYTES_MAX]))
 def test_a_batch_leaves_what_a_dictionary_does_and_a_sum_that_verifies(all_steps, held_bytes_max) -> None:
     """Amid a move, so that a row which is put back must also get its old generation again."""

@@ -109,7 +109,7 @@ roles = st.fixed_dictionaries(
 
 @pytest.mark.slow
 @given(members=roles)
-@settings(derandomize=True, max_examples=100)
+@settings(max_examples=100)
 def test_form_means_what_the_native_api_would_read(members: dict[str, Any]) -> None:
     """The same request, or the same refusal."""
 
@@ -138,7 +138,7 @@ fields_of_names = st.lists(st.tuples(st.lists(names, max_size=5).map(".".join), 
 
 
 @given(body=st.one_of(st.binary(max_size=60), fields_of_names.map(lambda pairs: urlencode(pairs).encode())))
-@settings(derandomize=True, max_examples=200)
+@settings(max_examples=200)
 def test_any_bytes_are_a_request_or_a_refusal(body: bytes) -> None:
     """No other exception is raised."""
     with suppress(SerializationException, ValidationException):

@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema.operation import Service
@@ -136,7 +136,6 @@ def test_common_errors_have_the_names_of_these_services(error: type[KmsError], c
 
 
 @given(text=st.text(max_size=50))
-@settings(derandomize=True)
 def test_any_text_is_xml(text: str) -> None:
     """Characters that XML can't represent are replaced."""
     _, body = encode_error(ValidationException(text), service="iam", namespace="n", request_id=REQUEST_ID)

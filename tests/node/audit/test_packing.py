@@ -87,7 +87,7 @@ def test_record_that_cannot_be_encoded_is_minimal() -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=300, derandomize=True)
+@settings(max_examples=300)
 @given(
     operation=st.sampled_from(sorted(OPERATIONS)) | TEXTS,
     fields=st.fixed_dictionaries(

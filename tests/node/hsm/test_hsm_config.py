@@ -81,7 +81,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 
 
 @given(content=st.binary(max_size=100) | st.text(max_size=100).map(str.encode))
-@settings(max_examples=50, derandomize=True)
+@settings(max_examples=50)
 def test_no_garbage_is_taken(content: bytes) -> None:
     with pytest.raises(ConfigError):
         parse_hsm_config(content, folder=FOLDER)

@@ -100,7 +100,7 @@ VALUES = st.none() | st.integers() | st.text(max_size=6) | st.lists(st.text(max_
 FIELDS = st.sampled_from(["kty", "kid", "alg", "use", "key_ops", "crv", "n", "e", "x", "y"])
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=60, deadline=None)
 @given(issuer=st.sampled_from([RSA, CURVE, EDWARDS]), changed=st.dictionaries(FIELDS, VALUES, max_size=3))
 def test_no_public_key_disables_the_others(issuer, changed):
     found = read_issuer_keys(key_set(jwk(issuer) | changed, jwk(RSA, kid="good")))

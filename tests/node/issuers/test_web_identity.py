@@ -268,7 +268,7 @@ NAMES = st.sampled_from(["iss", "sub", "aud", "exp", "nbf", "iat", "azp", "amr",
 
 
 @pytest.mark.slow
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=100, deadline=None)
 @given(claims=st.dictionaries(NAMES, JSON, max_size=3), header=st.dictionaries(NAMES, JSON, max_size=2))
 def test_signed_nonsense_is_a_refusal(claims: dict[str, Any], header: dict[str, Any]) -> None:
     """Any signed content yields either a valid token or one of two errors."""
@@ -280,7 +280,7 @@ def test_signed_nonsense_is_a_refusal(claims: dict[str, Any], header: dict[str, 
         return
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=150, deadline=None)
 @given(place=st.integers(0, len(GOOD) - 1), letter=st.characters(max_codepoint=0x17F))
 def test_no_letter_can_be_changed(place: int, letter: str) -> None:
     altered = GOOD[:place] + letter + GOOD[place + 1 :]

@@ -41,7 +41,7 @@ def test_wrong_offer_is_rejected_with_its_reason(reason):
         read(**WRONG[reason])
 
 
-@settings(deadline=None, max_examples=50, derandomize=True)
+@settings(deadline=None, max_examples=50)
 @given(st.integers(len(PREFIX), len(GOOD["offer"]) - 5), st.sampled_from("Aaz09-_"))
 def test_any_altered_character_is_detected(place, character):
     text = GOOD["offer"]

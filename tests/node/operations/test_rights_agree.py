@@ -31,7 +31,7 @@ def at_node(key: str, caller: Caller) -> str:
     return ""
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(
     st.lists(KEY_STATEMENTS, max_size=3),
     st.lists(IDENTITY_STATEMENTS, min_size=1, max_size=3),

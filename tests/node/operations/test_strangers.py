@@ -107,7 +107,7 @@ SESSION_FIELDS = {
 
 
 @pytest.mark.slow
-@settings(max_examples=25, deadline=None, derandomize=True)
+@settings(max_examples=25, deadline=None)
 @given(
     trust=st.lists(st.sampled_from(WITHOUT_ACCESS), min_size=1, max_size=3),
     probes=st.lists(st.tuples(st.sampled_from([allow, deny]), st.sampled_from(PROBES)), min_size=1, max_size=3),
@@ -130,7 +130,7 @@ FLAWS = [{}, {"exp": 1}, {"sub": None}, {"https://aws.amazon.com/tags": "malform
 
 
 @pytest.mark.slow
-@settings(max_examples=80, deadline=None, derandomize=True)
+@settings(max_examples=80, deadline=None)
 @given(
     is_registered=st.sampled_from([True, True, True, False]),
     is_forged=st.sampled_from([False, False, False, True]),

@@ -141,7 +141,7 @@ def statements(draw, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", PolicyKind)
-@settings(max_examples=120, derandomize=True)
+@settings(max_examples=120)
 @given(data=st.data())
 def test_the_result_allows_only_what_both_allow(kind, data):
     restored, later = (policy(*data.draw(st.lists(statements(kind), min_size=1, max_size=3))) for _ in range(2))

@@ -123,7 +123,7 @@ lines = st.from_regex(rb"\APROXY TCP[46] [0-9a:.]{1,16} 1 [0-9]{1,6} 1\r?\n\Z")
 
 
 @pytest.mark.slow
-@settings(max_examples=1_000, derandomize=True)
+@settings(max_examples=1_000)
 @given(st.binary() | st.binary(min_size=4).map(SIGNATURE.__add__) | headers | lines)
 def test_any_bytes_give_an_address_or_a_refusal(content: bytes) -> None:
     with suppress(HeaderRefused):
@@ -135,7 +135,6 @@ def test_any_bytes_give_an_address_or_a_refusal(content: bytes) -> None:
 
 
 @pytest.mark.slow
-@settings(derandomize=True)
 @given(st.ip_addresses(), st.integers(0, 65_535), st.binary())
 def test_every_address_is_read_back(host, port: int, options: bytes) -> None:
     header = proxy_header(str(host), port, options)

@@ -65,7 +65,7 @@ def test_input_of_any_length_in_any_parts_gives_another_implementations_result(a
 
     sizes = st.integers(0, 70) | st.sampled_from([65_536, 65_537, 140_000])
 
-    @settings(max_examples=60, derandomize=True, deadline=None)
+    @settings(max_examples=60, deadline=None)
     @given(st.sampled_from(BLOCK_MODES), sizes, st.lists(sizes, max_size=3).map(sorted))
     def compare(number, size, cuts):
         plaintext = padded = os.urandom(size - size % 16 if number is CKM.AES_CBC else size)

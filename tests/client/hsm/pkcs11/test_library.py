@@ -167,7 +167,7 @@ def test_random_templates_never_cause_an_internal_error(app):
     required = {CKA.CLASS: value(CKA.CLASS), CKA.KEY_TYPE: value(CKA.KEY_TYPE)}
     session = app.log_in()
 
-    @settings(max_examples=300, derandomize=True, deadline=None)
+    @settings(max_examples=300, deadline=None)
     @given(st.fixed_dictionaries(required, optional={CKA[name]: value(CKA[name]) for name in names.split()}))
     def create(template):
         assert app.code("create_object", session, template) is not CKR.GENERAL_ERROR, app.warnings[-1]

@@ -77,7 +77,7 @@ def test_templates_are_limited_in_size_and_depth():
 
 
 @pytest.mark.slow
-@settings(max_examples=300, derandomize=True, deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(st.sampled_from(REQUESTS), st.integers(0, 2), st.integers(0, 120), st.integers(0, 8), st.binary(max_size=12))
 def test_a_damaged_request_decodes_or_gets_an_error_code(request, version, start, removed, inserted):
     body = encode_request(*request, version)
@@ -85,7 +85,7 @@ def test_a_damaged_request_decodes_or_gets_an_error_code(request, version, start
 
 
 @pytest.mark.slow
-@settings(max_examples=200, derandomize=True, deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(st.sampled_from(list(rpc.CALLS.values())), st.integers(0, 255), st.binary(max_size=80))
 def test_random_arguments_decode_or_get_an_error_code(call, version, values):
     assert code_of(struct.pack(">I", call.number) + string(call.request.encode()) + values, version) in CKR

@@ -4,7 +4,7 @@ from typing import Any
 
 import botocore.session
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -66,7 +66,6 @@ def test_vectors_of_ids_and_tokens() -> None:
     assert parse_grant_token(VECTOR["token"]) == NAMED
 
 
-@settings(derandomize=True)
 @given(st.data())
 def test_a_token_that_was_changed_is_none(data: st.DataObject) -> None:
     """One letter is enough, wherever it is; so is one more or one less."""

@@ -226,6 +226,6 @@ class IdentityLifecycle(RuleBasedStateMachine):
 
 
 IdentityLifecycle.TestCase.settings = settings(
-    max_examples=200 if FULL else 25, stateful_step_count=40 if FULL else 30, deadline=None, derandomize=True
+    max_examples=200 if FULL else 25, stateful_step_count=40 if FULL else 30, deadline=None
 )
 TestIdentityLifecycle = pytest.mark.slow(IdentityLifecycle.TestCase)

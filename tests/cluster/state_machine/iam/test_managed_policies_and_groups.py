@@ -371,7 +371,7 @@ steps = st.one_of(
 
 @pytest.mark.slow
 @given(st.lists(steps, min_size=10, max_size=40))
-@settings(derandomize=True, max_examples=60, deadline=None)
+@settings(max_examples=60, deadline=None)
 def test_indexes_counts_and_charges_follow_the_rows(script):
     machine = IamMachine()
     while not is_surveyed(machine.state):

@@ -298,7 +298,5 @@ class Chains(RuleBasedStateMachine):
         assert not any(map(self.machine.state.count, INDEXES))
 
 
-Chains.TestCase.settings = settings(
-    max_examples=300 if FULL else 25, stateful_step_count=25, deadline=None, derandomize=True
-)
+Chains.TestCase.settings = settings(max_examples=300 if FULL else 25, stateful_step_count=25, deadline=None)
 TestChains = Chains.TestCase

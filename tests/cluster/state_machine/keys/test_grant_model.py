@@ -27,7 +27,6 @@ PAIRS = (("a", "1"), ("a", "2"), ("A", "1"), ("b", "1"))
 CONTEXTS = [dict(chosen) for count in range(4) for chosen in combinations(PAIRS, count)]
 
 ROUNDS = settings(
-    derandomize=True,
     deadline=None,
     max_examples=500 if FULL else 25,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],

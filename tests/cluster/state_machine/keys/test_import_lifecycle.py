@@ -107,4 +107,4 @@ class ImportedKey(RuleBasedStateMachine):
 
 
 TestImportedKey = pytest.mark.slow(ImportedKey.TestCase)
-TestImportedKey.settings = settings(max_examples=30, stateful_step_count=25, derandomize=True, deadline=None)
+TestImportedKey.settings = settings(max_examples=30, stateful_step_count=25, deadline=None)

@@ -33,13 +33,13 @@ ITEMS = st.recursive(
 
 
 @pytest.mark.slow
-@settings(max_examples=100, derandomize=True)
+@settings(max_examples=100)
 @given(ITEMS)
 def test_every_item_comes_back(item: Item) -> None:
     assert decode(encode(item)) == item
 
 
-@settings(max_examples=100, derandomize=True)
+@settings(max_examples=100)
 @given(ITEMS.map(encode), st.data())
 def test_what_is_accepted_has_one_encoding(content: bytes, data: st.DataObject) -> None:
     """Mutated bytes are either invalid TTLV or the only encoding of their value."""

@@ -61,7 +61,7 @@ users = st.builds(
 
 
 @given(facts=st.lists(users, min_size=1, max_size=12), seed=st.randoms(use_true_random=False))
-@settings(max_examples=100, derandomize=True)
+@settings(max_examples=100)
 def test_the_same_fact_counts_in_every_order(facts: list[Fact], seed: random.Random) -> None:
     def merged(facts: Sequence[Fact]) -> dict[bytes, Fact]:
         known: dict[bytes, Fact] = {}
@@ -87,7 +87,7 @@ def member(folder: Path, name: str) -> Iterator[tuple[ReplicatedState, SoftwareT
 
 
 @given(seed=st.randoms(use_true_random=False), deleted=st.sets(st.integers(0, NAMES - 1)), page=st.integers(1, 5))
-@settings(max_examples=100 if FULL else 4, derandomize=True)
+@settings(max_examples=100 if FULL else 4)
 def test_members_that_learn_in_another_order_have_the_same_keys(
     seed: random.Random, deleted: set[int], page: int
 ) -> None:

@@ -135,7 +135,7 @@ async def test_the_log_has_the_kms_request(tmp_path: Path) -> None:
 
 
 @given(content=st.binary(max_size=200), cut=st.integers(0, 400))
-@settings(max_examples=100, derandomize=True)
+@settings(max_examples=100)
 def test_no_bytes_are_taken_for_entries(content: bytes, cut: int) -> None:
     """Garbage after whole frames ends a file, wherever it begins."""
     whole = encode_frame([ENTRY], previous=BEGINNING, sequence=0)

@@ -110,7 +110,7 @@ def test_what_is_asked_for_later_counts_from_then_on() -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=60, derandomize=True, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(st.lists(STATEMENTS, min_size=1, max_size=3), st.lists(REQUESTS, min_size=20, max_size=30), st.booleans())
 def test_a_kept_verdict_is_that_of_the_policies(
     statements: list[dict[str, Any]], requests: list[Asked], has_grant: bool

@@ -104,7 +104,7 @@ def simulated(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # The full number of examples takes two minutes on a slow machine.
-@settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
+@settings(max_examples=EXAMPLES, deadline=None)
 @given(
     st.lists(of_kms(KEY_STATEMENTS), max_size=3),
     st.lists(of_kms(IDENTITY_STATEMENTS), min_size=1, max_size=3),

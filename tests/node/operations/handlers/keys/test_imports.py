@@ -187,7 +187,7 @@ def test_a_token_that_is_altered_or_of_another_key_is_invalid(region, key) -> No
         refuses(region, errors.InvalidImportTokenException, key, SECRET, parameters, import_token=wrong)
 
 
-@settings(derandomize=True, database=None)
+@settings(database=None)
 @given(st.binary(max_size=200))
 def test_other_bytes_are_no_token(content) -> None:
     assert parse_import_token(content) is parse_import_token(b"\2\0\x08\0" + content) is None
