@@ -21,7 +21,7 @@ SECRET = bytes(range(32))
 FOR_APPLICATIONS = MaskingKeyId(0, Purpose.APPLICATIONS)
 MEMBERS = ("first", "second")
 KINDS_WITH_NIGHTLY_PKCS11 = (TokenKind.SOFTWARE, pytest.param(TokenKind.PKCS11, marks=pytest.mark.nightly))
-"""For a cluster's test whose token calls `tests/node/hsm/token/` covers. Each SoftHSM member takes seconds of CPU."""
+"""Runs a test's SoftHSM case at night, since each member takes seconds. `tests/node/hsm/token/` covers its calls."""
 
 
 def softhsm_or_skip() -> str:
