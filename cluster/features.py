@@ -528,5 +528,13 @@ MOVED_SEAL_ALIASES: Final = Feature(
     "also tests whether an older release could open it.",
 )
 
+# Version 5
+
+PORTABLE_ROLE_RESPONSES: Final = Feature(
+    since=5,
+    summary="UpdateRoleDescription shows a trust policy's current principals with every Python release.",
+    fix="equal responses to UpdateRoleDescription with every Python release",
+)
+
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

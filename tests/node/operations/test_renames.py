@@ -196,6 +196,8 @@ class History:
         for way in ("policy", "trust"):
             shown = [statement["Principal"]["AWS"] for statement in self.statements(way)[1:]]
             assert shown == [one.shown for one in self.given[way]]
+        described = self.ask("iam:UpdateRoleDescription", RoleName="target", Description="d")["Role"]
+        assert json.loads(described["AssumeRolePolicyDocument"])["Statement"] == self.statements("trust")
         grants = self.ask("ListGrants", KeyId=self.keys["grant"])["Grants"]
         for role in ("GranteePrincipal", "RetiringPrincipal"):
             assert sorted(grant[role] for grant in grants) == sorted(one.shown for one in self.given["grant"])
