@@ -535,6 +535,17 @@ PORTABLE_ROLE_RESPONSES: Final = Feature(
     summary="UpdateRoleDescription shows a trust policy's current principals with every Python release.",
     fix="equal responses to UpdateRoleDescription with every Python release",
 )
+DIGEST_MAJORITY: Final = Feature(
+    since=5,
+    summary="If members' states differ, a majority of the voters decides which member stops.",
+    details="the peer messages 22 and 23 (`cluster/divergence.py`)",
+    fix="a majority's decision on which node is damaged",
+)
+REQUIRED_SESSION_TERMS: Final = Feature(
+    since=5,
+    summary="A session with policies or tags can't be used if their row is missing.",
+    details="an access key's row ends with whether the session has that row",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

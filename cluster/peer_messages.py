@@ -3,7 +3,7 @@
 A message is a msgpack array that begins with its tag. Several messages travel as one array. The tags:
 
     1 to 15        Raft (`raft/messages.py`)
-    16 to 63       leases and the witness table (`leases/messages.py`), and votes on commands
+    16 to 63       leases and the witness table (`leases/messages.py`), votes on commands, and disputed digests
     64 and above   commands forwarded to the leader, introductions of members, free disk space, and domain keys
 
 Decoding is strict. Unknown tags, wrong types, missing and surplus fields, values out of range and trailing bytes all
@@ -17,7 +17,7 @@ from typing import Annotated, ClassVar, TypeAlias
 import msgspec
 
 from keycluster.cluster import features
-from keycluster.cluster.leases.messages import LeaseMessage, Witness
+from keycluster.cluster.leases.messages import MEMBERS_MAX, Digest, LeaseMessage, Witness
 from keycluster.cluster.raft.decisions import decode_decision
 from keycluster.cluster.raft.messages import (
     AppendEntries,
@@ -45,8 +45,27 @@ class ApplyVote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     is_quarantined: bool
 
 
-ReplicaMessage: TypeAlias = Message | LeaseMessage | Witness | ApplyVote
-"""The messages that replicas exchange: Raft's, the lease protocol's, the witness table, and votes on commands."""
+class DigestQuery(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=22):
+    """Requests a voter's state digest at `index`, and lists those that the sender knows (`divergence.py`)."""
+
+    since: ClassVar[int] = features.DIGEST_MAJORITY.since
+
+    index: Index
+    digests: Annotated[tuple[tuple[NodeId, Digest], ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+
+
+class DigestReply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=23):
+    """A voter's state digest at `index`, which is empty if it doesn't know it."""
+
+    since: ClassVar[int] = features.DIGEST_MAJORITY.since
+
+    index: Index
+    digest: Digest
+    is_verified: bool  # Whether its stores have passed a verification since it applied that index.
+
+
+ReplicaMessage: TypeAlias = Message | LeaseMessage | Witness | ApplyVote | DigestQuery | DigestReply
+"""The messages that replicas exchange: Raft's, the lease protocol's, the witness table, votes and digests."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=64):

@@ -19,6 +19,7 @@ from keycluster.cluster import features
 from keycluster.cluster.acknowledgements import Acknowledgements
 from keycluster.cluster.apply_voting import ApplyVoting
 from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterClock, NoClusterTime
+from keycluster.cluster.divergence import DivergenceCheck
 from keycluster.cluster.leases import LeaseHolder
 from keycluster.cluster.leases.follower import FollowerLeases
 from keycluster.cluster.leases.leader import LeaderLeases
@@ -28,16 +29,16 @@ from keycluster.cluster.leases.messages import (
     LeaseAsk,
     SettledNotice,
     Witness,
-    digests_differ,
 )
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.peer_messages import ApplyVote, ReplicaMessage
+from keycluster.cluster.peer_messages import ApplyVote, DigestQuery, DigestReply, ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.raft.ready import NOTHING, Persist
 from keycluster.cluster.replica_config import ReplicaConfig, ReplicaConfigInvalid
 from keycluster.cluster.replica_ready import NOTHING_TO_DO, ReplicaPersist, ReplicaReady
+from keycluster.cluster.store.errors import REBUILD_HINT
 from keycluster.cluster.types import MILLISECOND, ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term, WallTime
 from keycluster.cluster.witness import Acknowledged, RolledBack
 
@@ -57,7 +58,9 @@ _LATE_ANSWER = Mark("an answer for a lease comes late, or again, and brings none
 _NOTICED = Mark("a rolled-back disk is noticed")
 _NOTICE_AGAIN = Mark("a notice of what is settled is repeated")
 
-_NOT_RAFTS: Final = frozenset({LeaseAsk, LeaseAnswer, AppliedReport, SettledNotice, Witness, ApplyVote})
+_NOT_RAFTS: Final = frozenset(
+    {LeaseAsk, LeaseAnswer, AppliedReport, SettledNotice, Witness, ApplyVote, DigestQuery, DigestReply}
+)
 """The message types that aren't for the Raft core. They are looked up by type, because `isinstance` is slow for msgspec
 structs and most messages are Raft's."""
 
@@ -76,7 +79,7 @@ NO_STAMP: Final = ClusterTime(0)  # Before the first stamped command.
 
 
 class StateDiverged(Exception):
-    """This node's applied state differs from the leader's at the same index. It stops and must be rebuilt."""
+    """This node's applied state differs from the region's (`divergence.py`). It stops and must be rebuilt."""
 
 
 class Replica:
@@ -133,7 +136,7 @@ class Replica:
         self._time_looked_at = Instant(now - TIME_KEPT_NS)
         self._settled = LogIndex(0)
         self._settled_told = LogIndex(0)  # On the leader: the newest settled index sent to the members.
-        self._leader_digest: tuple[LogIndex, bytes] | None = None  # Compared once this node has applied that index.
+        self.divergence = DivergenceCheck(core, digest_at)
         self._outbox: list[tuple[NodeId, ReplicaMessage]] = []
         self._stopped: Exception | None = None
         self._follow_core(now)
@@ -191,7 +194,7 @@ class Replica:
         `time_floor` and `running_floor` are the newest timestamp among the applied entries. Raises `StateDiverged`.
         """
         self._core.applied_to(index, now)
-        self._state_reached(index, digest)
+        self._state_reached(index, digest, now)
         self._clock.stamp_applied(time_floor, running_floor, now)
         self._after_input(now)
 
@@ -273,7 +276,7 @@ class Replica:
         """The snapshot's state is installed and visible to every reader, and caches are cleared. Raises
         `StateDiverged`."""
         self._core.snapshot_installed(meta, now, version=version)
-        self._state_reached(meta.index, digest)
+        self._state_reached(meta.index, digest, now)
         self._clock.stamp_applied(time_floor, running_floor, now)
         self._after_input(now)
 
@@ -321,6 +324,8 @@ class Replica:
         can only show that a lease has expired.
         """
         if self._stopped is not None or self._includes_void or self._clock_verdict is ClockVerdict.REFUSES:
+            return False
+        if self.divergence.is_suspect:
             return False
         if self._leadership is not None:
             return self._leadership.may_serve(self._applied, now)
@@ -419,6 +424,10 @@ class Replica:
 
     def _after_input(self, now: Instant) -> None:
         self._follow_core(now)
+        if self.divergence.dispute is not None:
+            self._outbox += self.divergence.step(now)
+        if self.divergence.stop_reason is not None:
+            self._stop_diverged(self.divergence.stop_reason)
         is_voting = self.voting.is_active
         if is_voting or self._includes_void:
             self._step_voting(now)
@@ -452,9 +461,7 @@ class Replica:
             if is_void and command <= self._applied < at and not self._was_skipped(command):
                 self._includes_void = True
                 if at <= core.commit_index:
-                    self._stop(
-                        StateDiverged(f"node {self._node} has applied entry {command}, which is void: rebuild it")
-                    )
+                    self._stop_diverged(f"it has applied entry {command}, which is void")
 
     def _follow_core(self, now: Instant) -> None:
         """Creates `LeaderLeases` when the Raft core has become leader, and discards it when the core steps down."""
@@ -492,11 +499,11 @@ class Replica:
         ):
             self._settled = settled
 
-    def _state_reached(self, index: LogIndex, digest: bytes) -> None:
+    def _state_reached(self, index: LogIndex, digest: bytes, now: Instant) -> None:
         if index >= self._applied:
             self._applied, self._digest = index, digest
         self._holder.applied_to(self._applied)
-        self._compare_digest()
+        self.divergence.compare(self._applied, now)
 
     def _glance_at_own_clock(self, wall: WallTime, now: Instant) -> None:
         """Observes this node's own clock, but at most once per `CLOCK_CHECKED_NS`."""
@@ -511,6 +518,9 @@ class Replica:
     def _stop(self, reason: Exception) -> None:
         self._stopped = reason
         raise reason
+
+    def _stop_diverged(self, reason: str) -> None:
+        self._stop(StateDiverged(f"node {self._node}: {reason}; {REBUILD_HINT}"))
 
     def _take(self, sender: NodeId, message: ReplicaMessage, now: Instant) -> None:
         """Handles a message about leases, applied indexes or the witness table, which the Raft core doesn't see."""
@@ -527,6 +537,10 @@ class Replica:
                 self._acknowledgements.take(sender, message)
             case ApplyVote():
                 self.voting.take(sender, message, now)
+            case DigestQuery():
+                self._outbox.append((sender, self.divergence.take_query(message, now)))
+            case DigestReply():
+                self.divergence.take_reply(sender, message, now)
 
     # Leases, as a follower
 
@@ -543,17 +557,8 @@ class Replica:
         if answer.time is not None and answer.median is not None:
             self._clock.told(ClockReading(answer.time, answer.median, answer.running_ns), now)
             self._clock_verdict = self._clock.verdict(self._core.membership, now)
-        self._leader_digest = (answer.digest_index, answer.digest)
-        self._compare_digest()
-
-    def _compare_digest(self) -> None:
-        """Compares the state's digest with the leader's, once this node has applied the leader's index."""
-        if self._leader_digest is None or self._leader_digest[0] > self._applied:
-            return
-        (index, digest), self._leader_digest = self._leader_digest, None
-        own = self._digest_at(index)
-        if own is not None and digests_differ(own, digest):
-            self._stop(StateDiverged(f"node {self._node}: the applied state at index {index} is not the leader's"))
+        self.divergence.take_leaders_digest(sender, answer.digest_index, answer.digest)
+        self.divergence.compare(self._applied, now)
 
     # Leases, as leader
 

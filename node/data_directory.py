@@ -30,8 +30,8 @@ from keycluster.cluster.state_machine.voiding import apply_as_decided
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.recovery import apply_decided, join_up
-from keycluster.cluster.store.rows import SumElsewhere
 from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.store.verification import SumElsewhere
 from keycluster.cluster.types import LogIndex
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.domain_keys import follow_state

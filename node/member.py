@@ -30,7 +30,7 @@ from keycluster.cluster.peer_messages import (
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import RaftError
-from keycluster.cluster.raft.messages import Entry, SnapshotMeta
+from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.schema.commands import Outcome, stamp
 from keycluster.cluster.schema.records import Table
@@ -39,15 +39,17 @@ from keycluster.cluster.schema.region.voids import load_voids
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.backup.producer import part_checksums
 from keycluster.node.condition_log import ConditionLog
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.disk_space import DiskSpaceMonitor
-from keycluster.node.consensus.interface import NoSpaceForCopy
+from keycluster.node.consensus.interface import NoSpaceForCopy, StateCopy
 from keycluster.node.consensus.peer_link import lease_timing
 from keycluster.node.consensus.peers import Peer, Peers
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention, RaftDriver, newest_stamp
 from keycluster.node.consensus.state_applier import ServerProcesses
+from keycluster.node.consensus.store_checks import StoreChecks
 from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.data_directory import Stores
 from keycluster.node.maintenance import Maintenance
@@ -64,12 +66,14 @@ from keycluster.node.rotation.domain_keys import DomainKeyKeeper
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.rotator import Rotator
 from keycluster.node.seals.sealing import SealedFile
+from keycluster.node.store_upkeep import StoreUpkeep
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.warnings import (
     clock_warning,
     correction_warning,
     deletions_held_warning,
     destruction_warning,
+    divergence_warning,
     paused_apply_warning,
     swap_warning,
     time_ahead_warning,
@@ -113,6 +117,7 @@ class Member:
         self._stops = False
         self._asked_at: Instant | None = None  # Time of this node's last lease request.
         self.stores = stores
+        self.upkeep = StoreUpkeep(config.node, (stores.state, stores.log), environment)
         view = stores.state.view
         self._work = StoreExecutor(environment.disk, stores.folder)
         self._certificates = CertificateKeeper(
@@ -244,8 +249,9 @@ class Member:
         peers = [peer for peer in self.peers.connected() if known[peer].newest >= features.DOMAIN_KEY_ROTATION.since]
         return sorted(peers, key=lambda peer: peer != self.replica.core.leader)
 
-    def actors(self) -> list[ActorSpec]:
-        """Returns the member's actors in start order."""
+    def actors(self, bugs: Callable[[], int]) -> list[ActorSpec]:
+        """Returns the member's actors in start order. `bugs` returns the number of requests that have met a bug."""
+        checks = StoreChecks(self.upkeep, stores=self.stores, driver=self.driver, bugs=bugs, hand_over=self._hand_over)
         updater = AddressUpdater(
             self._config, consensus=self.consensus, connected=self.peers.connected, send=self.peers.send
         )
@@ -258,6 +264,7 @@ class Member:
         )
         certify = partial(self._certificates.run, self.consensus, self.driver.state)
         return [
+            ActorSpec("store checks", checks.run, OnFailure.STOP_NODE),
             ActorSpec("raft", self.driver.run, OnFailure.STOP_NODE),
             ActorSpec("proposals", self.consensus.run, OnFailure.STOP_NODE),
             ActorSpec("large commands", self.consensus.keep_pace, OnFailure.STOP_NODE),
@@ -276,23 +283,23 @@ class Member:
             ActorSpec("condition log", condition.run, OnFailure.RESTART),
         ]
 
-    async def _copy_state(self, path: Path) -> SnapshotMeta:
+    async def _copy_state(self, path: Path) -> StateCopy:
         """Implements `Consensus.copy_state`.
 
         Verifies the copy, so that a bad backup is found now and not at a restore.
         """
         disk, state = self._disk, self.stores.state
 
-        def copy() -> SnapshotMeta:
+        def copy() -> StateCopy:
             if not state.fits_copy(path.parent):
                 raise NoSpaceForCopy
             try:
                 meta = state.write_snapshot(path)
             except DiskFull:  # Something else has used up the space in the meantime.
-                disk.remove(path.with_name(path.name + ".unfinished"))
                 raise NoSpaceForCopy from None
+            checksums = part_checksums(disk, path)
             state.check_snapshot(path, meta)
-            return meta
+            return StateCopy(meta, checksums)
 
         return await disk.run(copy)
 
@@ -368,6 +375,8 @@ class Member:
             "disk": self._work.warning(),
             "room": self._room.warning(),
             "scrub": self.driver.scrubber.warning(),
+            "stores": self.upkeep.warning(),
+            "divergence": divergence_warning(self.replica),
             "deletions": deletions_held_warning(view),
             "destruction": destruction_warning(view, median),
             "time": time_ahead_warning(view, median) or correction_warning(view),

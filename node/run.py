@@ -27,7 +27,6 @@ from keycluster.node.archive.segment_writer import LogSource
 from keycluster.node.audit.seal_changes import record_seal_change
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
-from keycluster.node.consensus.state_check import verify_after_bugs
 from keycluster.node.data_directory import ARCHIVE_NAME, Stores
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
@@ -79,7 +78,6 @@ class Node:
         """With `config_file`, the node tests its seals and accepts changes of them."""
         self.config = config
         self._network = environment.network
-        self._check_state = partial(verify_after_bugs, stores.state, environment.disk, self._bugs)
         clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=clock)
         sealed_file = SealedFile(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
@@ -150,7 +148,12 @@ class Node:
             return None
         return Archiver(
             self.config.archive,
-            LogSource(stores.log, stores.state.digest_at, self.member.driver.unwanted),
+            LogSource(
+                stores.log,
+                stores.state.digest_at,
+                self.member.driver.unwanted,
+                lambda: self.member.replica.divergence.ended_at(self._clock.now()),
+            ),
             node=self.config.node,
             copy=stores.folder / ARCHIVE_NAME,
             consensus=self.member.consensus,
@@ -230,12 +233,16 @@ class Node:
         await self.request_server.gate.small.record()
 
     def _actors(self) -> list[ActorSpec]:
-        actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors(), *self._seal_actors]
+        actors = [
+            *self.member.actors(self._bugs),
+            *self.request_server.actors(),
+            *self.duties.actors(),
+            *self._seal_actors,
+        ]
         if self.archiver is not None:
             actors += self.archiver.actors()
         if self._self_test is not None:
             actors.append(ActorSpec("self-test", self._self_test.run, OnFailure.RESTART))
-        actors.append(ActorSpec("state check", self._check_state, OnFailure.STOP_NODE))
         if self.config.balancing.certificate is not None:
             actors.append(ActorSpec("certificate files", self._certificate.run, OnFailure.RESTART))
         if self.pool is not None:
@@ -264,6 +271,7 @@ class Node:
             disk_free_bytes=self.member.free_bytes,
             certificate_remaining_seconds=self._certificate.seconds_left(),
             audit_unsigned_since=unsigned / SECOND if unsigned else None,
+            stores_verified=self.member.upkeep.verified_at / SECOND,
             inspection=inspection,
             is_testing=test is not None and test.is_testing,
         )

@@ -41,6 +41,16 @@ def paused_apply_warning(replica: Replica, now: Instant) -> str | None:
     )
 
 
+def divergence_warning(replica: Replica) -> str | None:
+    dispute = replica.divergence.dispute
+    if dispute is None or not replica.divergence.is_suspect:
+        return None
+    return (
+        f"this node doesn't serve, because its state at index {dispute.index} differs from that of {dispute.leader}: "
+        "start the missing voters, so that a majority can decide which is damaged"
+    )
+
+
 def swap_warning(hardening: Hardening) -> str | None:
     if hardening.swap_excluded or not hardening.has_swap:
         return None

@@ -1,4 +1,4 @@
-"""One SQLite database of a store: creation, opening, transactions and checkpoints.
+"""One SQLite database of a store: creation, opening, transactions, checkpoints and rewrites.
 
 There are two kinds of connection. The *writer* is used by one worker thread at a time. *Readers* see only synced
 commits and never wait for the writer. With a single shared connection, a read on the event loop would see uncommitted
@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 import apsw
 
@@ -29,14 +30,18 @@ from keycluster.cluster.store.errors import (
     store_errors,
     translated,
 )
+from keycluster.cluster.store.structure import check_structure, close_quietly, is_sound, rebuilt_copy, remove_database
 from keycluster.cluster.store.wal import scan_wal
 
 PAGE_BYTES = 4096  # SQLite's default since 3.12; checked when a store is opened.
 WAL_PAGES_LARGE = 1_000  # 4 MiB. At this size a checkpoint is worth its two syncs. Also bounds the start-up scan.
 BUSY_MS = 5_000  # Our own connections hold locks only briefly. This is the wait for another program's lock.
 CACHE_KIB = 8_192
+REWRITE_LEAVES_BYTES = 512 << 20  # With less free space, a node counts as full (`node/consensus/disk_space.py`).
 
-_UNFINISHED = ".unfinished"
+_MARK_MODULUS = 1 << 31  # The header's `user_version` is a signed 32-bit integer.
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +60,8 @@ class Database:
     def __init__(self, disk: Disk, path: Path, unlock: Callable[[], None], wal_pages_large: int) -> None:
         self.path = path
         self.wal_pages = 0
+        self.was_repaired = False
+        """Whether `repair` has found damage."""
         self._wal_pages_large = wal_pages_large
         self._disk = disk
         self._unlock = unlock
@@ -76,8 +83,8 @@ class Database:
             try:
                 if disk.size(path):
                     raise StoreFailed(path, "a store already exists")
-                unfinished = path.with_name(path.name + _UNFINISHED)
-                _remove(disk, unfinished)
+                unfinished = _unfinished(path)
+                remove_database(disk, unfinished)
                 disk.write_at(unfinished, 0, b"")  # Mode 0600. SQLite would create the file with the umask's mode.
                 _fill(disk, unfinished, schema, fill)
                 disk.rename(unfinished, path)
@@ -96,6 +103,8 @@ class Database:
                 raise StoreDamaged(path, "the file is missing or empty")
             unlock = _lock(disk, path)
             try:
+                if disk.size(_unfinished(path)):  # A crash has interrupted a rewrite.
+                    remove_database(disk, _unfinished(path))
                 scan_wal(disk, path.with_name(path.name + "-wal"))
                 database = cls(disk, path, unlock, wal_pages_large or WAL_PAGES_LARGE)
             except BaseException:
@@ -127,6 +136,25 @@ class Database:
         connection.pragma("query_only", True)
         self._readers.append(connection)
         return connection
+
+    @contextmanager
+    def checked_commit(self, schema: Schema, capture: Callable[[], T]) -> Iterator[tuple[apsw.Connection, T]]:
+        """Opens the newest commit for a verification, and checks its schema and structure. Blocking.
+
+        Yields a new connection, whose empty page cache hides no damage, and the result of `capture`. That is called
+        between two writes, so the store's fields in memory describe the same commit. Raises `StoreDamaged`.
+        """
+        connection = self.connect()
+        try:
+            with store_errors(self.path):
+                with self.writing:
+                    connection.execute("BEGIN")
+                    check_schema(connection, self.path, schema)  # The first read pins the commit.
+                    captured = capture()
+                check_structure(connection, self.path)
+                yield connection, captured
+        finally:
+            close_quietly(connection)
 
     @contextmanager
     def transaction(self) -> Iterator[apsw.Connection]:
@@ -167,7 +195,7 @@ class Database:
             if self._failed is not None:
                 raise self._failed
             try:
-                copy_database(self.writer, source)
+                _copy_pages(self.writer, source)
             except apsw.FullError as error:
                 raise DiskFull(self.path, str(error)) from error
             except apsw.BusyError as error:
@@ -177,6 +205,48 @@ class Database:
                 raise self._failed from error
             # SQLite doesn't treat the end of a backup as a commit, so it doesn't call `_wal_written`.
             self.wal_pages = self._disk.size(self.path.with_name(self.path.name + "-wal")) // PAGE_BYTES
+
+    def rebuild_from(self, source: apsw.Connection, *, mark: int | None = None) -> None:
+        """Like `replace_content`, but copies only the rows of `source`, not its pages (`structure.py`).
+
+        A plain VACUUM would hold the whole database in memory, or in a file outside the data directory.
+        """
+        with self.writing, store_errors(self.path):
+            with rebuilt_copy(self._disk, source, _unfinished(self.path)) as copy:
+                check_structure(copy, self.path)  # Rows that were out of order are copied out of order.
+                if mark is not None:
+                    copy.pragma("user_version", mark % _MARK_MODULUS)
+                self.replace_content(copy)
+            self._disk.remove(_unfinished(self.path))
+
+    def repair(self) -> None:
+        """Rebuilds the file if its structure is damaged. Call it after verifying the rows, before any write. Blocking.
+
+        Refusing the file could stop a whole region: releases before 0.5.0 copied such damage to every node that joined.
+        """
+        with self.writing, store_errors(self.path):
+            if not is_sound(self.writer):
+                self.rebuild_from(self.writer)
+                self.empty_wal()
+                self.was_repaired = True
+
+    def rewrite(self, mark: int) -> None:
+        """Rebuilds the file without any trace of deleted rows, and stores `mark` in its header. Blocks other writes.
+
+        The old pages are gone once the WAL has been emptied. Raises `DiskFull`, with the content unchanged.
+        """
+        self.rebuild_from(self.writer, mark=mark)
+
+    def fits_rewrite(self) -> bool:
+        """Whether the disk has space for a rewrite's copy and WAL, and for the node's other writes. Blocking."""
+        with self.writing, store_errors(self.path):
+            size: int = self.writer.pragma("page_count") * PAGE_BYTES
+            return self._disk.free(self.path.parent) >= 2 * size + REWRITE_LEAVES_BYTES
+
+    def has_mark(self, mark: int) -> bool:
+        """Whether the last `rewrite` stored this mark. A file that was never rewritten has the mark 0. Blocking."""
+        with self.writing, store_errors(self.path):
+            return bool(self.writer.pragma("user_version") == mark % _MARK_MODULUS)
 
     def checkpoint(self) -> None:
         """Copies commits from the WAL into the database file, as far as open read transactions allow, and syncs it.
@@ -242,16 +312,7 @@ def connect_read_only(path: Path, vfs: str | None = None) -> apsw.Connection:
     return connection
 
 
-def close_quietly(connection: apsw.Connection) -> None:
-    """Closes the connection and ignores SQLite's errors.
-
-    Everything committed is synced by then, so such an error loses nothing, and it must not hide an earlier one.
-    """
-    with suppress(apsw.Error):
-        connection.close(True)
-
-
-def copy_database(target: apsw.Connection, source: apsw.Connection) -> None:
+def _copy_pages(target: apsw.Connection, source: apsw.Connection) -> None:
     """Copies all pages in one step: one read transaction at the source, one write transaction at the target."""
     backup = target.backup("main", source, "main")
     try:
@@ -308,9 +369,8 @@ def _lock(disk: Disk, path: Path) -> Callable[[], None]:
         raise StoreLocked(path.parent) from None
 
 
-def _remove(disk: Disk, path: Path) -> None:
-    for suffix in ("-wal", "-shm", "-journal", ""):
-        disk.remove(path.with_name(path.name + suffix))
+def _unfinished(path: Path) -> Path:
+    return path.with_name(path.name + ".unfinished")
 
 
 def _nothing() -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import apsw
 
-REBUILD_HINT = "remove this node from the region and let it join again"
+REBUILD_HINT = 'see "Damaged store" in the runbook'
 
 # Caused by the disk or the system, not by the content. Only this code writes these databases, so any other error from
 # SQLite ("malformed", "no such table", "not a database", "unsupported file format") means that the content was changed.

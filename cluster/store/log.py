@@ -18,7 +18,8 @@ import struct
 import threading
 from array import array
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from struct import Struct
 from typing import Annotated
@@ -79,7 +80,7 @@ class LogStore:
 
     def __init__(self, database: Database, keys: StateKeys) -> None:
         """Internal: use `open`."""
-        self._database = database
+        self.database = database
         self._path = database.path
         self._keys = keys
         self._reader = database.connect_reader()
@@ -114,7 +115,7 @@ class LogStore:
 
     @classmethod
     def open(cls, disk: Disk, folder: Path, keys: StateKeys, *, wal_pages_large: int | None = None) -> "LogStore":
-        """Opens the log and verifies every entry and the chain. Blocking.
+        """Opens the log, verifies every entry and the chain, and repairs damage that spared the entries. Blocking.
 
         Raises `StoreDamaged`, `StoreFailed` or `StoreLocked`.
         """
@@ -123,6 +124,7 @@ class LogStore:
             with store_errors(database.path):
                 store = cls(database, keys)
                 store._load()
+                database.repair()
                 return store
         except BaseException:
             database.close()
@@ -210,7 +212,7 @@ class LogStore:
         if found is None:
             # A write may have committed a change to these very entries and not yet updated the fields in memory.
             # `writing` waits for it to finish. Any difference that remains after that is damage.
-            with self._database.writing:
+            with self.database.writing:
                 if not self._meta.base_index < lo <= self._meta.last_index:
                     return []
                 found = self._read(lo, hi, bytes_max)
@@ -232,7 +234,7 @@ class LogStore:
         Entries from `truncate_from` on are erased first. `entries` must continue the log after the last one left. With
         `is_decided` the whole log counts as committed from then on (`decided_index`).
         """
-        with self._database.writing:
+        with self.database.writing:
             self._checkpoint_if_large()
             old = self._meta
             keep = old.last_index if truncate_from is None else LogIndex(min(old.last_index, truncate_from - 1))
@@ -255,7 +257,7 @@ class LogStore:
                 (entry.index, _HEAD.pack(link, entry.term, entry.kind) + entry.payload)
                 for entry, link in zip(entries, links, strict=True)
             ]
-            with self._database.transaction() as connection:
+            with self.database.transaction() as connection:
                 if keep < old.last_index:
                     connection.execute("DELETE FROM entries WHERE idx > ?", (keep,))
                 connection.executemany("INSERT INTO entries VALUES (?, ?)", records)
@@ -265,17 +267,17 @@ class LogStore:
 
     def bind(self, node: NodeId) -> None:
         """Permanently records the log's owner. Call only from region version 2 on. Blocking."""
-        with self._database.writing:
+        with self.database.writing:
             if self._meta.node is None:
                 meta = msgspec.structs.replace(self._meta, node=node)
-                with self._database.transaction() as connection:
+                with self.database.transaction() as connection:
                     self._put_meta(connection, meta)
                 with self._guard:
                     self._meta = meta
 
     def move_to(self, generation: int) -> None:
         """Authenticates future entries under a newer domain key, which the node must have stored already. Blocking."""
-        with self._database.writing:
+        with self.database.writing:
             old, before = self._meta, self._authentication
             if generation <= before.generation:
                 return
@@ -283,7 +285,7 @@ class LogStore:
             meta = _without_erased(
                 msgspec.structs.replace(old, older=(*old.older, (before.generation, old.last_index)))
             )
-            with self._database.transaction() as connection:
+            with self.database.transaction() as connection:
                 self._put_meta(connection, meta, authentication)
             with self._guard:
                 self._older = {number: self._older.get(number, before) for number, _ in meta.older}
@@ -291,15 +293,28 @@ class LogStore:
 
     def scrub(self) -> bool:
         """Empties the WAL, so that no erased entry remains in it. Returns whether that succeeded. Blocking."""
-        with self._database.writing, self._reading:
-            return self._database.empty_wal()
+        with self.database.writing, self._reading:
+            return self.database.empty_wal()
+
+    def verification(self) -> Generator[None, None, None]:
+        """Verifies the log on disk in steps, while writes may continue. Raises `StoreDamaged`.
+
+        The first step checks the file's structure, and blocks. Each later step verifies one entry.
+        """
+        with self.database.checked_commit(_SCHEMA, lambda: self._meta) as (connection, written):
+            meta, newest, older = _read_meta(connection, self._path, self._keys)
+            if encode(meta) != encode(written):
+                raise StoreDamaged(self._path, f"it has lost the write of entry {written.last_index}")
+            yield
+            for _ in self._verified_entries(connection, meta, partial(_next_link, meta, newest, older)):
+                yield
 
     def compact(self, upto: LogIndex) -> None:
         """Erases all entries up to and including `upto`. Blocking.
 
         Call it only once the key state holds them durably.
         """
-        with self._database.writing:
+        with self.database.writing:
             old = self._meta
             require(upto <= old.last_index, f"compaction up to {upto} in {self._bounds(old)}")
             if upto > old.base_index:
@@ -310,7 +325,7 @@ class LogStore:
 
         Later entries stay only if the log holds the snapshot's last entry with the same term.
         """
-        with self._database.writing:
+        with self.database.writing:
             old = self._meta
             require(meta.index >= old.base_index, f"reset to {meta.index} in {self._bounds(old)}")
             if meta.index <= old.last_index and self.term(meta.index) == meta.term:
@@ -322,7 +337,7 @@ class LogStore:
     def close(self) -> None:
         """Closes the database. Idempotent."""
         with self._reading:
-            self._database.close()
+            self.database.close()
 
     def _rebase(self, index: LogIndex, term: Term, link: bytes, *, drop_suffix: bool) -> None:
         old = self._meta
@@ -331,7 +346,7 @@ class LogStore:
             old, base_index=index, base_term=term, base_link=link, last_index=last[0], last_link=last[1]
         )
         meta = _without_erased(meta)
-        with self._database.transaction() as connection:
+        with self.database.transaction() as connection:
             if drop_suffix:
                 connection.execute("DELETE FROM entries")
             else:
@@ -349,18 +364,24 @@ class LogStore:
 
     def _load(self) -> None:
         """Verifies the whole log and fills the fields in memory."""
-        meta = self._meta
-        expected, link = meta.base_index + 1, meta.base_link
-        for index, record in self._database.writer.execute("SELECT idx, record FROM entries ORDER BY idx"):
-            if index != expected:
-                raise StoreDamaged(self._path, f"entry {expected} is missing")
-            entry, stored = self._parse(index, record)
-            link = self._next_link(link, entry)
-            if link != stored:
-                raise StoreDamaged(self._path, f"entry {index} was altered on disk")
+        for entry, link in self._verified_entries(self.database.writer, self._meta, self._next_link):
             self._terms.append(entry.term)
             self._links += link
             self._keep_in_tail(entry)
+
+    def _verified_entries(
+        self, connection: apsw.Connection, meta: LogMeta, next_link: Callable[[bytes, Entry], bytes]
+    ) -> Iterator[tuple[Entry, bytes]]:
+        """Yields each stored entry with its link. Raises `StoreDamaged` unless they form the chain of `meta`."""
+        expected, link = meta.base_index + 1, meta.base_link
+        for index, record in connection.execute("SELECT idx, record FROM entries ORDER BY idx"):
+            if index != expected:
+                raise StoreDamaged(self._path, f"entry {expected} is missing")
+            entry, stored = self._parse(index, record)
+            link = next_link(link, entry)
+            if link != stored:
+                raise StoreDamaged(self._path, f"entry {index} was altered on disk")
+            yield entry, link
             expected += 1
         if (meta.last_index, meta.last_link) != (expected - 1, link):
             raise StoreDamaged(self._path, f"it ends at entry {expected - 1}, but {meta.last_index} had been written")
@@ -410,10 +431,7 @@ class LogStore:
         return links
 
     def _next_link(self, link: bytes, entry: Entry) -> bytes:
-        older = (self._older[number] for number, last in self._meta.older if entry.index <= last)
-        return next(older, self._authentication).chain_next(
-            link, index=entry.index, term=entry.term, kind=entry.kind, payload=entry.payload
-        )
+        return _next_link(self._meta, self._authentication, self._older, link, entry)
 
     def _link(self, index: LogIndex) -> bytes:
         at = (index - self._meta.base_index - 1) * MAC_BYTES
@@ -446,11 +464,19 @@ class LogStore:
 
     def _checkpoint_if_large(self) -> None:
         # Reads of the log leave no transaction open, so this frees the WAL for the write that follows.
-        if self._database.wal_is_large:
-            self._database.checkpoint()
+        if self.database.wal_is_large:
+            self.database.checkpoint()
 
     def _bounds(self, meta: LogMeta) -> str:
         return f"{self._path} with entries {meta.base_index + 1}..{meta.last_index}"
+
+
+def _next_link(
+    meta: LogMeta, newest: LogAuthentication, older: Mapping[int, LogAuthentication], link: bytes, entry: Entry
+) -> bytes:
+    """Returns the link of the entry that follows `link`, under the generation that `meta` names for its index."""
+    authentication = next((older[number] for number, last in meta.older if entry.index <= last), newest)
+    return authentication.chain_next(link, index=entry.index, term=entry.term, kind=entry.kind, payload=entry.payload)
 
 
 def _bounded(entries: Iterator[Entry], bytes_max: int) -> Iterator[Entry]:

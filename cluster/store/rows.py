@@ -1,14 +1,18 @@
-"""Rows of the state database: the schema, authenticated reads, and verification of a whole database.
+"""Rows of the state database: the schema and authenticated reads.
 
 A row is (table, key) → record. The record's MAC covers table and key too (`authentication.py`). Tables are plain
 numbers here; `cluster/schema/records.py` gives them a meaning.
 
-A row's MAC can't reveal a missing row, an extra row, or a row that was rolled back to an older value. The set hash
-reveals these when the whole database is verified: at every start, and before a snapshot is installed.
+An absent row has no MAC, yet its absence may grant something: a session without a revocation is valid. So each read
+that finds nothing, or finds the end of a range, verifies the rows on both sides of the gap (`RowReader._verify_gap`).
+
+No read can detect a page whose remaining rows are all authentic and in order: an older version of the page, or one
+whose count of rows has become lower. The set hash reveals these (`verification.py`).
 """
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,8 +20,8 @@ import apsw
 import msgspec
 
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
-from keycluster.cluster.store.authentication import SET_MODULUS_MASK, NotAuthentic, StateAuthentication, StateKeys
-from keycluster.cluster.store.database import Schema, check_schema
+from keycluster.cluster.store.authentication import NotAuthentic, StateAuthentication
+from keycluster.cluster.store.database import Schema
 from keycluster.cluster.store.errors import READ_ERRORS, StoreDamaged, translated
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import Since, encode
@@ -30,21 +34,30 @@ SCHEMA = Schema(
     )
 )
 
-ALL_ROWS = -1
-
-SumElsewhere = Callable[[Path, StateKeys, int], int | None]
-"""A function that computes `sum_terms` another way, from the database's path, keys and row count.
-
-If it returns None, the caller uses `sum_terms`.
-"""
-
 # Errors for a row that this code didn't write. The last two come from values of another type or out of range.
-_NOT_OURS = (NotAuthentic, TypeError, struct.error)
+NOT_OURS = (NotAuthentic, TypeError, struct.error)
 
 _GET = "SELECT record FROM rows WHERE tab = ? AND key = ?"
 _ALL_FROM = "SELECT tab, key, record FROM rows WHERE (tab, key) >= (?, ?) ORDER BY tab, key LIMIT ?"
 _SCAN = "SELECT key, record FROM rows WHERE tab = ? AND key >= ? ORDER BY key LIMIT ?"
 _SCAN_BELOW = "SELECT key, record FROM rows WHERE tab = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
+_COUNT_BACK = "SELECT key FROM rows WHERE tab = ? AND key <= ? ORDER BY key DESC LIMIT 1 OFFSET ?"
+# Damage can turn a row's table or key into NULL, and SQLite would skip that row because no comparison is true for it.
+# So this condition comes first, and aborts the statement with an integer overflow: a query has no RAISE.
+_WELL_TYPED = "iif(typeof(tab) = 'integer' AND typeof(key) = 'blob', 1, abs(-9223372036854775808))"
+# The nearest row on each side of a place, and whether one step from that row leads back across the place.
+_NEIGHBOURS = f"""
+SELECT * FROM (
+    SELECT tab, key, record, (
+        SELECT (tab, key) >= (?1, ?2) FROM rows WHERE (tab, key) >= (below.tab, below.key)
+        ORDER BY tab, key LIMIT 1 OFFSET 1
+    ) FROM rows AS below WHERE {_WELL_TYPED} AND (tab, key) < (?1, ?2) ORDER BY tab DESC, key DESC LIMIT 1
+) UNION ALL SELECT * FROM (
+    SELECT tab, key, record, (
+        SELECT (tab, key) < (?1, ?2) FROM rows WHERE (tab, key) <= (above.tab, above.key)
+        ORDER BY tab DESC, key DESC LIMIT 1 OFFSET 1
+    ) FROM rows AS above WHERE {_WELL_TYPED} AND (tab, key) >= (?1, ?2) ORDER BY tab, key LIMIT 1
+)"""  # noqa: S608  # It is built from constants.
 _PEEK = (
     "SELECT listed.key, listed.record FROM rows AS entry"
     " CROSS JOIN rows AS listed ON listed.tab = ? AND listed.key = substr(entry.key, ?)"
@@ -86,12 +99,16 @@ class RowReader:
     def get(self, table: int, key: bytes) -> bytes | None:
         """The row's value, or None if there is no such row. Raises `StoreDamaged` or `StoreFailed`."""
         found = self._select(_GET, (table, key))
-        return self._open(table, key, found[0][0]) if found else None
+        if not found:
+            self._verify_gap(table, key, key + b"\0")
+            return None
+        return self._open(table, key, found[0][0])
 
     def read(self, table: int, key: bytes) -> tuple[bytes, StateAuthentication] | None:
         """Like `get`, but also returns the authenticator for the row's generation."""
         found = self._select(_GET, (table, key))
         if not found:
+            self._verify_gap(table, key, key + b"\0")
             return None
         record = found[0][0]
         return self._open(table, key, record), self.authentication.of(record)
@@ -111,7 +128,13 @@ class RowReader:
             found = self._select(_SCAN, (table, start, limit))
         else:
             found = self._select(_SCAN_BELOW, (table, start, end, limit))
-        return [(key, self._open(table, key, record)) for key, record in found]
+        rows = [(key, self._open(table, key, record)) for key, record in found]
+        if rows:
+            self._verify_gap(table, start, rows[0][0])
+            self._verify_consecutive(table, [key for key, _ in rows])
+        if len(rows) < limit:
+            self._verify_gap(table, rows[-1][0] + b"\0" if rows else start, end)
+        return rows
 
     def peek(
         self, table: int, *, index: int, prefix: bytes, after: bytes, limit: int, bytes_max: int
@@ -150,6 +173,35 @@ class RowReader:
         except NotAuthentic as error:
             raise StoreDamaged(self._path, f"its meta record is not authentic: {error}") from None
 
+    def _verify_gap(self, table: int, start: bytes, end: bytes | None) -> None:
+        """Raises `StoreDamaged` unless the table has no key from `start` up to, but not including, `end`.
+
+        An `end` of None is the end of the table. A B-tree search can miss a row for two reasons (security.md, 5):
+
+        - A damaged row misleads a comparison. The binary search then ends next to that row, whose MAC fails.
+        - A damaged pointer leads to another row or page. The search ends next to an authentic row that belongs
+          elsewhere. A new search for that row finds it in its true place, where no step leads back across the gap.
+        """
+        for tab, key, record, leads_back in self._select(_NEIGHBOURS, (table, start)):
+            self._open(tab, key, record)
+            is_in_gap = tab == table and start <= key and (end is None or key < end)
+            if is_in_gap or leads_back == 0:  # It is None at either end of the database.
+                raise self._disordered(table)
+
+    def _verify_consecutive(self, table: int, keys: Sequence[bytes]) -> None:
+        """Raises `StoreDamaged` if a damaged pointer has made a scan jump.
+
+        A jump backwards breaks the order. After a jump forwards, counting back from the last key misses the first.
+        """
+        if len(keys) > 1 and (
+            any(one >= following for one, following in pairwise(keys))
+            or self._select(_COUNT_BACK, (table, keys[-1], len(keys) - 1)) != [(keys[0],)]
+        ):
+            raise self._disordered(table)
+
+    def _disordered(self, table: int) -> StoreDamaged:
+        return StoreDamaged(self._path, f"rows of table {table} are out of order")
+
     def _select(self, statement: str, values: Sequence[int | bytes]) -> list[Any]:
         _check_types(values)
         try:
@@ -160,55 +212,14 @@ class RowReader:
     def _open(self, table: int, key: bytes, record: bytes) -> bytes:
         try:
             return self.authentication.of(record).open_row(table, key, record)
-        except _NOT_OURS as error:
-            raise StoreDamaged(self._path, f"a row of table {table} is not authentic ({error})") from None
+        except NOT_OURS as error:
+            raise not_authentic(self._path, table, error) from None
 
 
-def verify_state(
-    connection: apsw.Connection, path: Path, authentication: StateAuthentication, elsewhere: SumElsewhere | None = None
-) -> tuple[StateMeta, int]:
-    """Checks the schema, the meta record, every row and the set hash.
-
-    Returns the meta record's content and the sum behind the set hash. Raises `StoreDamaged`.
-    """
-    check_schema(connection, path, SCHEMA)
-    meta, authentication = read_meta(connection, path, authentication)
-    total = None
-    if elsewhere is not None and meta.unmoved is None:
-        total = elsewhere(path, authentication.keys, connection.execute("SELECT count(*) FROM rows").get)
-    if total is None:
-        total = sum_terms(connection, path, authentication, is_moving=meta.unmoved is not None)
-    try:
-        expected = authentication.open_sum(meta.sealed_sum, meta.applied_index)
-    except NotAuthentic as error:
-        raise StoreDamaged(path, str(error)) from None
-    if total != expected:
-        raise StoreDamaged(
-            path, f"its rows don't match index {meta.applied_index}: some are missing, outdated or extra"
-        )
-    return meta, total
-
-
-def sum_terms(
-    connection: apsw.Connection,
-    path: Path,
-    authentication: StateAuthentication,
-    *,
-    is_moving: bool = False,
-    skip: int = 0,
-    count: int = ALL_ROWS,
-) -> int:
-    """Verifies rows and returns the sum of their set hash terms. Raises `StoreDamaged`.
-
-    With `is_moving`, rows may use another generation than `authentication`.
-    """
-    total = 0
-    for table, key, record in connection.execute("SELECT tab, key, record FROM rows LIMIT ? OFFSET ?", (count, skip)):
-        try:
-            total += (authentication.of(record) if is_moving else authentication).verified_term(table, key, record)
-        except _NOT_OURS as error:
-            raise StoreDamaged(path, f"a row of table {table} is not authentic ({error})") from None
-    return total & SET_MODULUS_MASK
+def not_authentic(path: Path, table: object, error: Exception) -> StoreDamaged:
+    """Returns the error for a row that failed verification. A `table` that isn't a number may hold row content."""
+    row = f"a row of table {table}" if isinstance(table, int) else "a row"
+    return StoreDamaged(path, f"{row} is not authentic ({error})")
 
 
 def read_meta(

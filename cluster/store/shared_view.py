@@ -10,10 +10,11 @@ from pathlib import Path
 
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.store.authentication import StateAuthentication, StateKeys
-from keycluster.cluster.store.database import close_quietly, connect_read_only
+from keycluster.cluster.store.database import connect_read_only
 from keycluster.cluster.store.errors import StoreDamaged, store_errors
 from keycluster.cluster.store.rows import RowReader
 from keycluster.cluster.store.state import FILE_NAME, StateView
+from keycluster.cluster.store.structure import close_quietly
 from keycluster.cluster.types import LogIndex
 
 

@@ -1,4 +1,4 @@
-"""Snapshots: a file with a copy of the state database, followed by one page that authenticates the whole.
+"""Snapshots: a new database with the state's rows (`structure.py`), followed by one page that authenticates it.
 
 The last page, 4,096 bytes, is magic 8 ‖ generation u32 ‖ length of the meta u32 ‖ meta (msgpack of `SnapshotMeta`) ‖
 zeros ‖ HMAC-SHA-256 32 over everything before it. SQLite takes its page count from the file's header and ignores the
@@ -22,9 +22,11 @@ from keycluster.cluster.environment import Disk
 from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.store.authentication import MAC_BYTES, NotAuthentic, StateAuthentication
-from keycluster.cluster.store.database import PAGE_BYTES, close_quietly, copy_database
+from keycluster.cluster.store.database import PAGE_BYTES, Database
 from keycluster.cluster.store.errors import SnapshotRefused, StoreDamaged, store_errors
-from keycluster.cluster.store.rows import StateMeta, encode_meta, read_meta, verify_state
+from keycluster.cluster.store.rows import StateMeta, encode_meta, read_meta
+from keycluster.cluster.store.structure import close_quietly, opened, rebuilt_copy
+from keycluster.cluster.store.verification import verify_state
 
 _MAGIC = b"kcsnap\x00\x01"
 _HEAD = Struct(">8sII")
@@ -35,21 +37,17 @@ _decode = msgspec.msgpack.Decoder(SnapshotMeta).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def write_snapshot(
-    disk: Disk, path: Path, source: apsw.Connection, authentication: StateAuthentication
-) -> SnapshotMeta:
-    """Copies the newest commit that `source` sees to `path`. Replaces a file that is there once the copy is synced."""
+def write_snapshot(disk: Disk, path: Path, database: Database, authentication: StateAuthentication) -> SnapshotMeta:
+    """Copies the rows of the database's newest commit to `path`. Replaces a file there once the copy is synced."""
     unfinished = path.with_name(path.name + ".unfinished")
-    with store_errors(unfinished):
-        disk.remove(unfinished.with_name(unfinished.name + "-journal"))
-        disk.write_at(unfinished, 0, b"")
-        with _opened(disk, unfinished, apsw.SQLITE_OPEN_READWRITE) as target:
-            # `disk.rename` syncs the file before giving it its final name, so no earlier sync is needed.
-            target.pragma("synchronous", "OFF")
-            copy_database(target, source)
-            target.pragma("journal_mode", "DELETE")  # The copy is in WAL mode, but must be a single file.
-            meta, authentication = read_meta(target, unfinished, authentication)
+    source = database.connect()
+    try:
+        with store_errors(database.path), rebuilt_copy(disk, source, unfinished) as target:
+            meta, authentication = read_meta(target, database.path, authentication)
             _mark_installed(target, meta, authentication)
+    finally:
+        close_quietly(source)
+    with store_errors(unfinished):
         _append_trailer(disk, unfinished, meta.snapshot, authentication)
         disk.rename(unfinished, path)
     return meta.snapshot
@@ -66,7 +64,7 @@ def verified_snapshot(
     try:
         with store_errors(path):
             _check_file(disk, path, announced, authentication)
-        with store_errors(path), _opened(disk, path, apsw.SQLITE_OPEN_READONLY) as connection:
+        with store_errors(path), opened(disk, path, apsw.SQLITE_OPEN_READONLY) as connection:
             try:
                 meta, total = verify_state(connection, path, authentication)
             except StoreDamaged as error:
@@ -129,12 +127,3 @@ def _file_mac(disk: Disk, path: Path, size: int, authentication: StateAuthentica
     for offset in range(0, size, _READ_BYTES):
         mac.update(disk.read_at(path, offset, min(_READ_BYTES, size - offset)))
     return mac
-
-
-@contextmanager
-def _opened(disk: Disk, path: Path, flags: int) -> Iterator[apsw.Connection]:
-    connection = apsw.Connection(str(path), flags=flags, vfs=disk.vfs)
-    try:
-        yield connection
-    finally:
-        close_quietly(connection)

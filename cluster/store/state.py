@@ -9,12 +9,12 @@ large WAL *before* it writes, while the view is at the newest commit and everyth
 view's transaction and begins another at that same commit, which is now read from the database file instead of the WAL.
 The view's content doesn't change.
 
-Threads: `apply`, `install_snapshot`, `move_to` and `checkpoint_if_large` run in worker threads, one at a time.
+Threads: `apply`, `install_snapshot`, `move_to`, `rewrite` and checkpoints run in worker threads, one at a time.
 `write_snapshot` and `verify` may run concurrently with them. `refresh` and the view are used inline on the event loop.
 """
 
 import threading
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Generator, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -31,18 +31,18 @@ from keycluster.cluster.store.authentication import (
     StateAuthentication,
     StateKeys,
 )
-from keycluster.cluster.store.database import Database, close_quietly
-from keycluster.cluster.store.errors import StoreDamaged, store_errors, translated
+from keycluster.cluster.store.database import Database
+from keycluster.cluster.store.errors import SnapshotRefused, StoreDamaged, store_errors, translated
 from keycluster.cluster.store.rows import (
     SCHEMA,
     RowReader,
     StateMeta,
-    SumElsewhere,
     encode_meta,
     read_meta,
-    verify_state,
 )
+from keycluster.cluster.store.structure import check_structure, is_sound
 from keycluster.cluster.store.transaction import BulkTx, StateTx, UndoNeeded
+from keycluster.cluster.store.verification import SumElsewhere, check_sum, verified_terms, verify_state
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 FILE_NAME = "state.db"
@@ -161,7 +161,7 @@ class StateStore:
     ) -> None:
         """Internal: use `open`."""
         self._disk = disk
-        self._database = database
+        self.database = database
         self._path = database.path
         self._authentication = authentication
         self._meta = meta
@@ -203,7 +203,7 @@ class StateStore:
         wal_pages_large: int | None = None,
         sum_elsewhere: SumElsewhere | None = None,
     ) -> "StateStore":
-        """Opens the state and verifies every row and the set hash. Blocking.
+        """Opens the state, verifies every row and the set hash, and repairs damage that spared the rows. Blocking.
 
         Raises `StoreDamaged`, `StoreFailed` or `StoreLocked`.
         """
@@ -213,6 +213,7 @@ class StateStore:
             with store_errors(database.path):
                 meta, total = verify_state(database.writer, database.path, authentication, sum_elsewhere)
                 _, authentication = read_meta(database.writer, database.path, authentication)
+                database.repair()
                 return cls(disk, database, authentication, meta, total)
         except BaseException:
             database.close()
@@ -250,9 +251,9 @@ class StateStore:
         self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T], tx_type: type[StateTx]
     ) -> AppliedBatch[T]:
         require(bool(entries), "an empty batch")
-        with self._database.writing:
+        with self.database.writing:
             self.checkpoint_if_large()
-            with self._database.transaction() as connection:
+            with self.database.transaction() as connection:
                 batch: _Batch[T] = _Batch(
                     tx_type(connection, self._path, self._authentication, self._total), self._meta
                 )
@@ -271,7 +272,7 @@ class StateStore:
         Repeat until the view reports that `generation`. No value changes. If a migration to a newer generation has
         begun, that one continues instead. Raises `StoreDamaged`.
         """
-        with self._database.writing:
+        with self.database.writing:
             authentication = self._authentication.under(max(generation, self._authentication.generation))
             start = self._meta.unmoved if authentication is self._authentication else (0, b"")
             if start is None:
@@ -279,10 +280,10 @@ class StateStore:
             self._move(authentication, start, then=_BEHIND_ALL)
             if self._meta.unmoved != _BEHIND_ALL:
                 return
-        # A row that the disk has lost leaves its old term in the sum. If a leader sent that digest, all healthy members
-        # would stop. So no digest is published until the sum is verified.
+        # A row that the disk has lost leaves its old term in the sum. Before region version 5, all healthy members
+        # would stop if a leader sent that digest. So no digest is published until the sum is verified.
         self.verify()
-        with self._database.writing:
+        with self.database.writing:
             if self._meta.unmoved == _BEHIND_ALL:  # A snapshot may have been installed meanwhile.
                 self._move(self._authentication, _BEHIND_ALL, then=None)
 
@@ -291,7 +292,7 @@ class StateStore:
     ) -> None:
         """Re-authenticates a batch of rows under a new domain key. `then` is the cursor to store after the last row."""
         self.checkpoint_if_large()
-        with self._database.transaction() as connection:
+        with self.database.transaction() as connection:
             tx = StateTx(connection, self._path, authentication, self._total)
             unmoved = tx.rewrite_from(start) or then
             tx.flush()
@@ -309,7 +310,7 @@ class StateStore:
     @property
     def wal_is_large(self) -> bool:
         """Whether the WAL is large enough for `checkpoint_if_large` to checkpoint it."""
-        return self._database.wal_is_large
+        return self.database.wal_is_large
 
     def checkpoint_if_large(self) -> bool:
         """Checkpoints a large WAL so that the next batch can restart it. Blocking.
@@ -317,12 +318,12 @@ class StateStore:
         Does nothing while the view is behind the newest commit. `apply` calls this first; call it yourself when no more
         entries are being applied. Returns whether it did anything.
         """
-        with self._database.writing:
+        with self.database.writing:
             # A view at the newest commit stays there: it only moves forwards, and `writing` keeps others from
             # committing. So `repin` changes the file that it reads from, not its content.
-            if not self._database.wal_is_large or self.view.applied_index != self._meta.applied_index:
+            if not self.database.wal_is_large or self.view.applied_index != self._meta.applied_index:
                 return False
-            self._database.checkpoint()
+            self.database.checkpoint()
             self.view.repin()
             return True
 
@@ -331,25 +332,35 @@ class StateStore:
 
         Returns False if it can't: the view is behind the newest commit, or a snapshot is being written.
         """
-        with self._database.writing:
+        with self.database.writing:
             if self.view.applied_index != self._meta.applied_index:
                 return False
-            self._database.checkpoint()
+            self.database.checkpoint()
             self.view.repin()  # Now it reads from the database file.
-            return self._database.empty_wal()
+            return self.database.empty_wal()
+
+    def rewrite(self, mark: int) -> None:
+        """Rebuilds the file (`Database.rewrite`). The old pages remain until the next `scrub`. Blocking."""
+        with self.database.writing:
+            self.database.rewrite(mark)
+            if self.view.applied_index == self._meta.applied_index:  # Otherwise a `refresh` is imminent.
+                self.view.repin()
 
     def write_snapshot(self, path: Path) -> SnapshotMeta:
         """Writes a snapshot of the newest commit to `path`. Blocking, but doesn't delay a concurrent `apply`."""
-        source = self._database.connect()
-        try:
-            return snapshot.write_snapshot(self._disk, path, source, self._authentication)
-        finally:
-            close_quietly(source)
+        return snapshot.write_snapshot(self._disk, path, self.database, self._authentication)
 
     def check_snapshot(self, path: Path, meta: SnapshotMeta) -> None:
-        """Verifies a snapshot as `install_snapshot` does. Blocking. Raises `SnapshotRefused`."""
-        with snapshot.verified_snapshot(self._disk, path, meta, self._authentication):
-            pass
+        """Verifies the rows and the structure of a snapshot that this store has written. Blocking.
+
+        Raises `StoreDamaged` if the damage comes from the store, and `SnapshotRefused` if only the snapshot has it.
+        """
+        try:
+            with snapshot.verified_snapshot(self._disk, path, meta, self._authentication) as (copy, _, _):
+                check_structure(copy, path)
+        except SnapshotRefused:
+            self.verify()
+            raise
 
     def fits_copy(self, folder: Path) -> bool:
         """Whether `folder` has space for a snapshot, plus headroom for concurrent writes. Blocking."""
@@ -357,16 +368,25 @@ class StateStore:
         return self._disk.free(folder) >= size + min(size, COPY_LEAVES_BYTES)
 
     def verify(self) -> None:
-        """Verifies all rows of the newest commit, as `open` does. Blocking; may run concurrently with `apply`.
+        """Runs a whole `verification`, which takes about 15 µs a row. Blocking. Raises `StoreDamaged`."""
+        for _ in self.verification():
+            pass
 
-        Takes about 15 µs a row. Raises `StoreDamaged`.
+    def verification(self) -> Generator[None, None, None]:
+        """Verifies the newest commit in steps, while `apply` may continue. Raises `StoreDamaged`.
+
+        The first step checks the file's structure, and blocks. Each later step verifies one row.
         """
-        connection = self._database.connect()
-        try:
-            with store_errors(self._path), connection:  # One transaction, so that rows and sum belong to one commit.
-                verify_state(connection, self._path, self._authentication)
-        finally:
-            close_quietly(connection)
+        with self.database.checked_commit(SCHEMA, lambda: self._meta) as (connection, written):
+            meta, authentication = read_meta(connection, self._path, self._authentication)
+            if encode_meta(meta) != encode_meta(written):
+                raise StoreDamaged(self._path, f"it has lost the write of index {written.applied_index}")
+            yield
+            total = 0
+            for term in verified_terms(connection, self._path, authentication, is_moving=meta.unmoved is not None):
+                total += term
+                yield
+            check_sum(total, meta, self._path, authentication)
 
     def install_snapshot(
         self, path: Path, meta: SnapshotMeta, *, accept: Callable[[RowReader], None] | None = None
@@ -378,19 +398,22 @@ class StateStore:
         (`recovery.py`). `accept` is called with the verified rows before anything is changed.
         """
         verified = snapshot.verified_snapshot(self._disk, path, meta, self._authentication)
-        with verified as (source, new, total), self._database.writing:
+        with verified as (source, new, total), self.database.writing:
             require(meta.index > self._meta.applied_index, f"snapshot {meta.index} is no news for {self._path}")
             if accept is not None:
                 accept(RowReader(source, path, self._authentication))
             _, authentication = read_meta(source, path, self._authentication)
-            self._database.replace_content(source)
+            if is_sound(source):
+                self.database.replace_content(source)
+            else:  # Releases before 0.5.0 copied damaged pages into their snapshots and backups.
+                self.database.rebuild_from(source)
             self._authentication, self._meta, self._total = authentication, new, total
             self._digests = {}
             self._note_digests([(new.applied_index, _digest(authentication, new, total, new.applied_index))])
 
     def close(self) -> None:
         """Closes the database; the view can't be read any more. Idempotent."""
-        self._database.close()
+        self.database.close()
 
     def _note_digests(self, digests: Sequence[tuple[LogIndex, bytes]]) -> None:
         # The event loop may call `digest_at` meanwhile. That is safe: each step below leaves the dict consistent.

@@ -193,6 +193,8 @@ class NodeCondition(Shape, frozen=True, kw_only=True):
     """Absent if the node couldn't inspect its files."""
     is_testing: bool = False
     """Whether a requested self-test is still running."""
+    stores_verified: UnixSeconds | None = None
+    """The time of the last verification that the node's log and state passed. Absent before release 0.5.0."""
 
 
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):

@@ -112,6 +112,9 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     """The number of objects of each kind (`Counted`). Link version 3."""
     coordinators: tuple[NodeId, ...] = ()
     """The members that have begun a rotation that may still take effect. Link version 3."""
+    store_verified: int = 0
+    """The time of the last verification that its store passed, in nanoseconds since 1970. 0 before release 0.5.0."""
+    store_warning: str = ""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):

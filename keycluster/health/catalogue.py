@@ -230,6 +230,8 @@ CHECKS: Final = (
         subjects={
             "deletions": _warning("Confirm the restore or the time, once you have checked it."),
             "scrub": _warning("Find the program with fuser. Once it ends, the node erases the data."),
+            "stores": _warning("Free some space or check the disk, as the node says."),
+            "divergence": _critical("Start all voters. Then replace the node that stops."),
             "rotation": _warning("Start or remove the voters that are away. Otherwise the leader's log says why."),
             "void": _warning("Report the bug, and repeat what the failed calls should have done."),
             "apply": _critical("Start all voters, with one release."),

@@ -65,6 +65,7 @@ class Archiver:
         """`copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`."""
         self._config = config
         self._consensus = consensus
+        self._diverged_upto = source.diverged_upto
         self._checker = ChainChecker(environment.helpers)
         self._entropy = entropy = environment.entropy
         store = open_archive(config.objects, environment)
@@ -172,7 +173,9 @@ class Archiver:
             return await self._snapshot_after(wait_s, archive, begins_chain=True)
         if (fault := await self._check(archive, chain)) is not None:
             return await self._repair(fault, archive)
-        if abs(applied_time(view) - chain.snapshot.time) >= SNAPSHOT_EVERY_NS:
+        # A member with a wrong state may have written the snapshot, or the digests in the segments after it.
+        is_doubtful = (diverged := self._diverged_upto()) is not None and chain.snapshot.index <= diverged
+        if is_doubtful or abs(applied_time(view) - chain.snapshot.time) >= SNAPSHOT_EVERY_NS:
             return await self._snapshot_after(0, archive, begins_chain=False)
         self._overdue = self._snapshot_failure = None
         return LOOK_EVERY_S

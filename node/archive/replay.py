@@ -65,6 +65,18 @@ class Replay:
             self.close()
             raise BackupRefused(f"its snapshot of index {backup.snapshot.index} belongs to another timeline")
         self._origin = SegmentOrigin(backup.region, plan.snapshot.head.region_id, archive.timeline)
+        self.confirmed = self.index
+        """The index of the snapshot, or the last one at which the state had the digest that its segment records."""
+        self.mismatch: LogIndex | None = None
+        """The first index after `confirmed` at which it had another digest."""
+
+    @property
+    def mismatch_text(self) -> str:
+        return (
+            f"the log is intact, but at index {self.mismatch} it leads to another state than the archiving node had, "
+            "and no later digest confirms the result. Either that node's state was damaged, or this release applies "
+            "the log differently"
+        )
 
     @property
     def view(self) -> StateReader:
@@ -77,7 +89,8 @@ class Replay:
     async def run(self, progress: Progress) -> str | None:
         """Applies the plan's segments. Returns None at the plan's point, or else the reason for stopping before it.
 
-        Raises `BackupRefused` if the state became unusable, `ObjectStoreFailed`, `StoreError` or OSError.
+        Check `mismatch` afterwards. Raises `BackupRefused` if the state became unusable, `ObjectStoreFailed`,
+        `StoreError` or OSError.
         """
         plan, until = self._plan, self._plan.until
         async with downloads(plan.timeline, plan.path.segments) as pending:
@@ -106,8 +119,16 @@ class Replay:
             _check_passed_once(content.entries, entries[-1].index if entries else before, until.time)
         for start in range(0, len(entries), BATCH_ENTRIES):
             self._apply_batch(entries[start : start + BATCH_ENTRIES], content.voids, before)
-        if self.index == content.entries[-1].index and digests_differ(self._state.view.digest, content.digest):
-            raise BackupRefused(_stop_at(before, f"the state at index {self.index} differs from the region's"))
+        if self.index == content.entries[-1].index:
+            self._compare(content.digest)
+
+    def _compare(self, recorded: bytes) -> None:
+        """A majority has stored the entries, but one node has computed the digest. So a mismatch stops nothing here."""
+        own = self._state.view.digest
+        if digests_differ(own, recorded):
+            self.mismatch = self.mismatch or self.index
+        elif own and own == recorded:  # A digest covers all rows, so no earlier difference remains.
+            self.confirmed, self.mismatch = self.index, None
 
     def _apply_batch(self, entries: Sequence[Entry], voids: Collection[LogIndex], before: LogIndex) -> None:
         decisions = {entry.index: entry.index in voids for entry in entries}

@@ -63,6 +63,8 @@ class LogSource:
     digest_at: Callable[[LogIndex], bytes | None]
     purge_upto: Callable[[], LogIndex]
     """Returns the index up to which the member wants to erase its log, and so waits for the archive."""
+    diverged_upto: Callable[[], LogIndex | None]
+    """Returns the index at which the members' last dispute about their states ended, if there was one."""
 
 
 class SegmentWriter:

@@ -5,6 +5,7 @@ request. The copy retains data that the region may delete later, so it is erased
 """
 
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,6 @@ from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Generations, GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
-from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.backups import SetRecoveryKey, load_recovery_key
 from keycluster.cluster.schema.region.clock import load_clock
@@ -29,7 +29,7 @@ from keycluster.cluster.wire.errors import (
     NotFoundException,
 )
 from keycluster.node.backup.format import PART_BYTES, PartCipher, begin_backup, read_head
-from keycluster.node.consensus.interface import Consensus, NoSpaceForCopy
+from keycluster.node.consensus.interface import Consensus, NoSpaceForCopy, StateCopy
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key, seal_recovery_key
 
@@ -50,6 +50,7 @@ class Backup:
     head: bytes
     parts: int
     cipher: PartCipher
+    checksums: tuple[bytes, ...]
     read_at: float
     is_read: bool = False
     """Whether the last part has been read."""
@@ -96,7 +97,7 @@ class BackupProducer:
             key, version, clock = current_recovery_key(view, self._keyring), region_version(view), load_clock(view)
             region = load_region(view)
             try:
-                snapshot, generations = await self._copy()
+                copy, generations = await self._copy()
             except NoSpaceForCopy:
                 raise LimitExceededException(
                     "This node's disk has too little free space for a copy of the state: try another node"
@@ -108,25 +109,25 @@ class BackupProducer:
                 era=clock.era if with_era and clock is not None and version >= features.BACKUP_INDEX.since else None,
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
-                snapshot=snapshot,
+                snapshot=copy.snapshot,
                 snapshot_bytes=self._disk.size(self._path),
                 generations=generations,
                 entropy=self._entropy,
             )
             backup_id = self._entropy.random_bytes(ID_BYTES).hex()
-            self._backup = Backup(backup_id, head, read_head(head).parts, cipher, trio.current_time())
-            log.info("backup started", index=snapshot.index, parts=self._backup.parts)
+            self._backup = Backup(backup_id, head, read_head(head).parts, cipher, copy.checksums, trio.current_time())
+            log.info("backup started", index=copy.snapshot.index, parts=self._backup.parts)
             return self._backup
 
-    async def _copy(self) -> tuple[SnapshotMeta, Generations]:
+    async def _copy(self) -> tuple[StateCopy, Generations]:
         """Copies the state and returns all domain keys with it, since the region may rotate them during the copy."""
         with self._keyring.pinned():
-            snapshot = await self._consensus.copy_state(self._path)
-            await self._consensus.settled(snapshot.index)  # The copy may be ahead of the view and the keyring.
+            copy = await self._consensus.copy_state(self._path)
+            await self._consensus.settled(copy.snapshot.index)  # The copy may be ahead of the view and the keyring.
             view = self._consensus.view
-            if view.applied_index < snapshot.index or lacking(self._keyring, view):
+            if view.applied_index < copy.snapshot.index or lacking(self._keyring, view):
                 raise KMSInternalException("This node isn't up to date. Try another node of the region.")
-            return snapshot, self._keyring.export()
+            return copy, self._keyring.export()
 
     async def read(self, backup_id: str, number: int) -> bytes:
         """Returns one encrypted part of the backup. Repeated reads return the same bytes. Raises KmsError."""
@@ -136,7 +137,11 @@ class BackupProducer:
                 raise NotFoundException("This node no longer has the backup: start a new one")
             backup.read_at = trio.current_time()
             backup.is_read = backup.is_read or number == backup.parts - 1
-            plain = await self._disk.run(lambda: self._disk.read_at(self._path, number * PART_BYTES, PART_BYTES))
+            plain, checksum = await self._disk.run(lambda: _read_part(self._disk, self._path, number))
+            if checksum != backup.checksums[number]:  # Once encrypted, the damage would pass as authentic.
+                await self._erase()
+                log.error("the disk has altered a backup's verified copy of the state", path=str(self._path))
+                raise KMSInternalException("This node's disk has damaged the backup. Try another node of the region.")
             return backup.cipher.seal(number, plain)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -160,6 +165,16 @@ class BackupProducer:
     async def _erase(self) -> None:
         self._backup = None
         await self._disk.run(lambda: self._disk.remove(self._path))
+
+
+def part_checksums(disk: Disk, path: Path) -> tuple[bytes, ...]:
+    """Returns the checksum of each part of a copy of the state. Blocking."""
+    return tuple(_read_part(disk, path, number)[1] for number in range(-(-disk.size(path) // PART_BYTES)))
+
+
+def _read_part(disk: Disk, path: Path, number: int) -> tuple[bytes, bytes]:
+    content = disk.read_at(path, number * PART_BYTES, PART_BYTES)
+    return content, sha256(content).digest()
 
 
 def current_recovery_key(view: StateReader, keyring: Keyring) -> RecoveryKey:

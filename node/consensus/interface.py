@@ -136,6 +136,15 @@ class ServerConsensus(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class StateCopy:
+    """Describes a verified snapshot file."""
+
+    snapshot: SnapshotMeta
+    checksums: tuple[bytes, ...]
+    """The SHA-256 of each part of the file (`node/backup/format.py`), taken before the verification."""
+
+
 class Consensus(ServerConsensus, Protocol):
     """The full consensus interface, available in the member process."""
 
@@ -148,7 +157,7 @@ class Consensus(ServerConsensus, Protocol):
         """Registers `callback` to be called after every later change of the leader or the term."""
         ...
 
-    async def copy_state(self, path: Path) -> SnapshotMeta:
+    async def copy_state(self, path: Path) -> StateCopy:
         """Writes a snapshot of the latest applied state to `path` and verifies it. Raises `NoSpaceForCopy`."""
         ...
 

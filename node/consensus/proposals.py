@@ -27,7 +27,7 @@ from keycluster.cluster.marks import Mark
 from keycluster.cluster.peer_messages import Forward, ForwardReply
 from keycluster.cluster.pending import PendingProposals, PendingReads
 from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull, RaftError
-from keycluster.cluster.raft.messages import Entry, SnapshotMeta
+from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.commands import Outcome, caller_of
 from keycluster.cluster.schema.iam.credentials import load_access_key
@@ -45,7 +45,7 @@ from keycluster.node.actors import Mailbox, PendingReply
 from keycluster.node.consensus.command_cost import cost_of
 from keycluster.node.consensus.commit_delay import CommitDelay
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
-from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache
+from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache, StateCopy
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.consensus.void_backoff import VoidBackoff, VoidSuspects
 from keycluster.node.consensus.write_queues import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
@@ -78,7 +78,7 @@ class ProposalFailure(Enum):
 
 
 Deliver = Callable[[Outcome | ProposalFailure], None]
-CopyState = Callable[[Path], Awaitable[SnapshotMeta]]
+CopyState = Callable[[Path], Awaitable[StateCopy]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +207,7 @@ class Proposals:
         if self._replica.settled_index < index:
             await self._reads.waiter_at(index).wait()
 
-    async def copy_state(self, path: Path) -> SnapshotMeta:
+    async def copy_state(self, path: Path) -> StateCopy:
         if self._copy_state is None:
             raise NoSpaceForCopy
         return await self._copy_state(path)

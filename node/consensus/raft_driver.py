@@ -172,6 +172,10 @@ class RaftDriver:
         """Schedules erasure of deleted state data now, and of the log up to `upto` once no live member, snapshot or
         archive needs the entries, or `retention` no longer keeps them."""
         self._purge_upto = max(upto, self._purge_upto)
+        self.scrub()
+
+    def scrub(self) -> None:
+        """Schedules the emptying of both stores' WALs."""
         self.scrubber.schedule()
         self._applied_some.set()
 
@@ -373,8 +377,7 @@ class RaftDriver:
         )
         self._snapshots.erase_incoming()
         # The snapshot may have skipped a version upgrade or a purge, and the database files still hold the old pages.
-        self.scrubber.schedule()
-        self._applied_some.set()
+        self.scrub()
         self.pump()
 
     def _accept(self, rows: StateReader) -> None:

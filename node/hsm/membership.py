@@ -53,6 +53,7 @@ from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT, undecided_updates
 from keycluster.node.hsm.token.interface import Token
+from keycluster.node.store_upkeep import StoreUpkeep
 
 LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
 FACT_OVERHEAD_BYTES: Final = 512
@@ -70,7 +71,9 @@ class MembershipCommands:
         *,
         token: Token,
         log: HsmLog,
+        upkeep: StoreUpkeep,
     ) -> None:
+        self._upkeep = upkeep
         self.me: MemberIdentity = sharing.me
         self.counts = ObjectCounts(sharing)
         self._sharing = sharing
@@ -176,6 +179,8 @@ class MembershipCommands:
             unbudgeted=len(self._sharing.without_encryptions()),
             counts=self.counts.current(),
             coordinators=self._attempts.coordinators(),
+            store_verified=self._upkeep.verified_at,
+            store_warning=self._upkeep.warning() or "",
         )
 
     async def change(self, fact: Fact) -> Spread:

@@ -15,7 +15,7 @@ import trio
 
 from keycluster.cluster.environment import ByteStream, Environment, ServeLimits, StreamHandler
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.store.errors import DiskFull, StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
@@ -44,7 +44,7 @@ from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import reported_version, write_report
 from keycluster.node.hsm.state.member_tls import MemberTls
 from keycluster.node.hsm.state.peer_connections import PeerConnections
-from keycluster.node.hsm.state.record_store import RecordStore
+from keycluster.node.hsm.state.record_store import REWRITTEN, RecordStore
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
@@ -52,9 +52,11 @@ from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
 from keycluster.node.identity.pki import public_key_of
+from keycluster.node.store_upkeep import StoreUpkeep
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
+UPKEEP_POLL_S: Final = 60.0
 
 log = structlog.get_logger(__name__)
 
@@ -75,6 +77,7 @@ class HsmNode:
         self.config = config
         self._network = environment.network
         self._clock = environment.clock
+        self._disk = environment.disk
         disk, entropy, clock = environment.disk, environment.entropy, environment.clock
         self.token = open_token(config, secrets, disk=disk, entropy=entropy)
         self.log = HsmLog(config.data / LOG_FOLDER, disk=environment.audit_disk, bytes_max=config.log_bytes)
@@ -100,7 +103,10 @@ class HsmNode:
         access = ClientAccess(self.sharing, self.others, self.users, clock=clock)
         self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, clock=clock)
         self.attempts = RotationAttempts(self.sharing, self.others)
-        members = MembershipCommands(self.sharing, self.others, self.attempts, token=self.token, log=self.log)
+        self.upkeep = StoreUpkeep(config.node, (store,), environment)
+        members = MembershipCommands(
+            self.sharing, self.others, self.attempts, token=self.token, log=self.log, upkeep=self.upkeep
+        )
         rate = KeyUseLimiter(clock, config.uses_per_second)
         masking = MaskingKeys(self.sharing, self.others, token=self.token)
         self.application_keys = ApplicationKeys(self.sharing, self.others, masking, token=self.token, clock=clock)
@@ -162,6 +168,7 @@ class HsmNode:
             return ActorSpec(name, run, OnFailure.STOP_NODE)  # type: ignore[arg-type]
 
         return (
+            actor("store upkeep", self._keep_store),
             actor("token", self.token.run),
             actor("keys", self._hold_keys),
             actor("log", self.log.run),
@@ -184,6 +191,25 @@ class HsmNode:
             await self.log.finish()
             await supervisor.stop()
         log.info("HSM node has stopped", node=self.config.node)
+
+    async def _keep_store(self, task_status: trio.TaskStatus[None]) -> None:
+        """Verifies the store daily, and erases deleted records from its files then and at the start."""
+        await self._erase_deleted()
+        task_status.started()
+        while True:
+            await trio.sleep(UPKEEP_POLL_S)
+            if self.upkeep.begin_if_due(self.sharing.others()):
+                await self.upkeep.verify()
+                await self._erase_deleted()
+
+    async def _erase_deleted(self) -> None:
+        database = self.sharing.store.database
+        if await self.upkeep.needs_rewrite(database, REWRITTEN):
+            await self.upkeep.rewrite(database.path, partial(database.rewrite, REWRITTEN))
+        with suppress(DiskFull):
+            if await self._disk.run(database.empty_wal):
+                return
+        log.warning("a reader or a full disk keeps this node from erasing deleted data", path=str(database.path))
 
     async def _hold_keys(self, task_status: trio.TaskStatus[None]) -> None:
         await self.sharing.begin()

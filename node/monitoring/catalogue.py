@@ -254,6 +254,11 @@ METRICS: Final = (
     ),
     _one("disk_free_bytes", "Free space on the data directory's disk", lambda seen: seen.member.free_bytes),
     _one(
+        "store_verification_age_seconds",
+        "Time since the start of the last verification that the log and the state passed. They are verified daily",
+        lambda seen: seen.member.upkeep.verification_age_s,
+    ),
+    _one(
         "cache_bytes",
         "Memory used by cached keys and rows",
         lambda seen: seen.cache_bytes,

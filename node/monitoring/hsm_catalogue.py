@@ -37,6 +37,7 @@ class HsmSnapshot:
     scarce_keys: int
     certificates_remaining_s: Mapping[str, float]
     disk_free_bytes: int | None
+    verification_age_s: float
     seals: Mapping[str, float]
     has_recovery_key: bool
     backup_age_s: float | None
@@ -134,6 +135,11 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         lambda now: now.seals,
     ),
     _gauge("disk_free_bytes", "Free space on the data directory's disk", lambda now: now.disk_free_bytes),
+    _gauge(
+        "store_verification_age_seconds",
+        "Time since the start of the last verification that the store passed. It is verified daily",
+        lambda now: now.verification_age_s,
+    ),
     _gauge(
         "recovery_key",
         "1 if the cluster has a recovery key. Without one it can't be backed up",

@@ -54,6 +54,7 @@ class HsmListener(MetricsListener):
         self._members = node.members
         self._token = node.token
         self._log = node.log
+        self._upkeep = node.upkeep
         self._release = version("keycluster")
         self._tls = node.tls
         self._started_s = self._clock.wall() / SECOND
@@ -100,6 +101,7 @@ class HsmListener(MetricsListener):
             scarce_keys=sum(state.used > state.left for state in sharing.store.keys.values()),
             certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()},
             disk_free_bytes=free,
+            verification_age_s=self._upkeep.verification_age_s,
             seals=self._seals().counts(),
             has_recovery_key=stored_recovery_key(sharing.store.get) is not None,
             backup_age_s=None if backup_s is None else max(0, now_s - backup_s),

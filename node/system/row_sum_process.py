@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cluster.store.authentication import StateAuthentication, StateKeys
+from keycluster.cluster.store.authentication import SET_MODULUS_MASK, StateAuthentication, StateKeys
 from keycluster.cluster.store.database import connect_read_only
-from keycluster.cluster.store.rows import sum_terms
+from keycluster.cluster.store.verification import verified_terms
 from keycluster.node.system.hardening import harden
 
 SUM_BYTES: Final = 32
@@ -27,7 +27,8 @@ def answer(asked: bytes) -> bytes:
     name, generation, secrets, skip, count = msgspec.msgpack.decode(asked, type=_Question)
     path, authentication = Path(os.fsdecode(name)), StateAuthentication(StateKeys(generation, *secrets))
     with closing(connect_read_only(path)) as connection:
-        return sum_terms(connection, path, authentication, skip=skip, count=count).to_bytes(SUM_BYTES)
+        total = sum(verified_terms(connection, path, authentication, skip=skip, count=count))
+    return (total & SET_MODULUS_MASK).to_bytes(SUM_BYTES)
 
 
 if __name__ == "__main__":

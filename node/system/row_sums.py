@@ -16,7 +16,7 @@ import trio
 
 from keycluster.cluster.environment import HelperFailed, Helpers
 from keycluster.cluster.store.authentication import SET_MODULUS_MASK, StateKeys
-from keycluster.cluster.store.rows import ALL_ROWS
+from keycluster.cluster.store.verification import ALL_ROWS
 from keycluster.node.system import row_sum_process
 from keycluster.node.system.memory_budget import jobs_max
 from keycluster.node.system.resources import usable_memory
@@ -29,7 +29,7 @@ ROW_S_MAX: Final = 0.001
 
 
 def sum_on_all_cores(helpers: Helpers, path: Path, keys: StateKeys, rows: int) -> int | None:
-    """Adds up the hashes of a state's `rows` rows (`sum_terms`) in parallel processes. Blocking.
+    """Adds up the hashes of a state's `rows` rows (`verified_terms`) in parallel processes. Blocking.
 
     Returns None if there are too few rows, or if a process has failed. The caller then verifies the rows itself, and so
     finds any damage.

@@ -361,7 +361,7 @@ class World:
                 continue
             replica.receive(sender, message, now, wall)
             if type(message) in votes.LEADERS_OWN:
-                votes.heard(machine, member, sender, message.term, now)
+                votes.heard(machine, member, sender, message.term, now)  # type: ignore[union-attr]  # They have one.
 
     # Hooks for subclasses
 

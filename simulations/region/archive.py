@@ -90,6 +90,8 @@ class RecoveryKeys:
         try:
             if (obstacle := await replay.run(_no_progress)) is not None:
                 raise BackupRefused(f"the replay stops at index {replay.index}: {obstacle}")  # noqa: TRY301
+            if replay.mismatch is not None:
+                raise BackupRefused(replay.mismatch_text)  # noqa: TRY301
         except BaseException:
             replay.close()
             raise
@@ -121,7 +123,7 @@ class ArchiveScenario:
         """Runs the store's outages and the client until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._region.archive_objects.have_outages)
-            nursery.start_soon(self._keep_using)
+            nursery.start_soon(self.keep_using)
             if self._rng.random() < NEW_RECOVERY_KEY_CHANCE:
                 await trio.sleep(self._rng.uniform(*LOST_AFTER_S))
                 with suppress(KmsError, *TOO_LATE):
@@ -155,7 +157,7 @@ class ArchiveScenario:
         with trio.move_on_after(self._rng.uniform(*LOST_AFTER_S)):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(region.archive_objects.have_outages)
-                nursery.start_soon(self._keep_using)
+                nursery.start_soon(self.keep_using)
         view = region.view()
         archive = None if view is None else load_archive(view)
         for node in region.nodes.values():
@@ -229,7 +231,8 @@ class ArchiveScenario:
         """Returns the highest index in the name of any segment or snapshot."""
         return max(map(_index_in, self._region.archive_objects.objects), default=0)
 
-    async def _keep_using(self) -> None:
+    async def keep_using(self) -> None:
+        """Runs the client until cancelled."""
         while self._client is not None:
             await self._client.live(self._use)
             await trio.sleep(PAUSE_S[1])

@@ -20,9 +20,11 @@ from typing import Protocol
 import trio
 
 from keycluster.cluster.environment import Environment
+from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.messages import Entry
+from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.store.errors import StoreDamaged, StoreFailed
+from keycluster.cluster.store.errors import StoreDamaged, StoreError, StoreFailed
 from keycluster.cluster.store.log import FILE_NAME as LOG_NAME
 from keycluster.cluster.store.state import FILE_NAME as STATE_NAME
 from keycluster.cluster.types import NodeId
@@ -209,6 +211,8 @@ class SimNode:
         self.excuses: set[ExpectedExit] = set()
         self.rotten: set[Path] = set()
         """Files with bit rot that the node may still detect."""
+        self.is_damaged = False
+        """Whether a database was damaged while the node ran. The checks then neither read nor trust its state."""
         self.release = THIS_RELEASE
         """The installed release, which the node runs from its next start on."""
         self.retention = DEFAULT_RETENTION
@@ -487,7 +491,9 @@ class SimNode:
         return any(isinstance(failure, kind) and bool(excuses & self.excuses) for kind, excuses in _EXCUSES)
 
     def _is_of_rot(self, failure: BaseException) -> bool:
-        """Whether the error can have been caused by the bit rot in `rotten`."""
+        """Whether the error can have been caused by the bit rot in `rotten`, or by live damage."""
+        if self.is_damaged and isinstance(failure, (StoreError, StateDiverged, InvariantBroken)):
+            return True
         for path in self.rotten:
             match failure:
                 case StoreDamaged() | StoreFailed():

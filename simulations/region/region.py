@@ -370,8 +370,8 @@ class SimRegion:
         return [node for node in self.up() if node.serves]
 
     def view(self) -> StateView | None:
-        """The newest state that any running node has."""
-        views = [running.member.stores.state.view for node in self.up() if (running := node.running) is not None]
+        """The newest state that any running, undamaged node has."""
+        views = [node.running.member.stores.state.view for node in self.up() if node.running and not node.is_damaged]
         return max(views, key=lambda view: view.applied_index, default=None)
 
     def rows(self) -> dict[NodeId, MemberRecord]:

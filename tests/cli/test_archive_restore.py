@@ -33,13 +33,18 @@ class Written:
     """The key's record, for each key."""
 
 
-def write_archive(folder: Path) -> Written:
+def write_archive(folder: Path, *, wrong_digests=()) -> Written:
+    """`wrong_digests` has the numbers of the keys whose segments get a wrong digest."""
+
     async def write():
         async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive", strict=True)) as old:
             async with operator_of(old) as client:
                 await client.set_recovery_key(**await trio.to_thread.run_sync(new_recovery_key, folder / "shares"))
                 view, keys = old.node("n0").member.consensus.view, []
+                segments = old.node("n0").archiver._segments
+                right, wrong = segments._source, replace(segments._source, digest_at=lambda _index: bytes(32))
                 for number in range(4):
+                    segments._source = wrong if number in wrong_digests else right
                     key_id = (await client.create_key()).key_metadata.key_id
                     keys.append(old.stored("n0", key_id))
                     await client.encrypt(key_id=key_id, plaintext=b"x", timeout=30)
@@ -119,9 +124,13 @@ class Operator:
             stores.state.close()
 
 
-@pytest.fixture
-def operator(written, tmp_path, monkeypatch, capsys):
+@pytest.fixture(autouse=True)
+def _not_hardened(monkeypatch):
     monkeypatch.setattr(backup_commands, "hardened", lambda: None)  # It would lock the memory of all tests.
+
+
+@pytest.fixture
+def operator(written, tmp_path, capsys):
     return Operator(written, tmp_path, capsys)
 
 
@@ -250,3 +259,20 @@ def test_the_flags_of_archives_are_refused_for_a_backup_file(operator):
     backup = operator.objects("kcpart")[0]  # A snapshot of one part is a whole backup.
     assert "is no archive" in operator.restore("--until", "5", source=backup, status=2)
     operator.restore(source=backup)
+
+
+@pytest.mark.parametrize("stops_before_it", [False, True])
+def test_a_digest_that_a_later_one_contradicts_stops_no_restore(tmp_path, capsys, stops_before_it):
+    operator = Operator(write_archive(tmp_path / "written", wrong_digests=[2]), tmp_path, capsys)
+    flags = ["--until", operator.keys[3].current.index - 1, "--lose-later-keys"] if stops_before_it else []
+    operator.restore(*flags)
+    assert operator.restored_states()[2:] == [ENABLED, None if stops_before_it else ENABLED]
+
+
+def test_a_wrong_digest_at_the_end_is_explained_and_a_flag_restores_all_writes(tmp_path, capsys):
+    operator = Operator(write_archive(tmp_path / "written", wrong_digests=[2, 3]), tmp_path, capsys)
+    assert "not checked: whether its content decrypts and replays" in operator.verify()
+    assert "a restore needs --trust-log" in operator.verify("--decrypt", status=1)
+    assert "add --trust-log" in operator.restore("--partial", status=1)
+    assert "warning: the log is intact" in operator.restore("--trust-log")
+    assert operator.restored_states() == [DISABLED, ENABLED, ENABLED, ENABLED]

@@ -19,6 +19,8 @@ from keycluster.cluster.leases.messages import (
 )
 from keycluster.cluster.peer_messages import (
     ApplyVote,
+    DigestQuery,
+    DigestReply,
     DomainKeysAnswer,
     DomainKeysAsk,
     Forward,
@@ -98,6 +100,10 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     SettledNotice: st.builds(SettledNotice, numbers, numbers),
     Witness: st.builds(Witness, numbers, st.lists(st.tuples(nodes, numbers, numbers), max_size=5).map(tuple)),
     ApplyVote: st.builds(ApplyVote, numbers, numbers, st.booleans(), st.booleans()),
+    DigestQuery: st.builds(
+        DigestQuery, numbers, st.lists(st.tuples(nodes, st.binary(max_size=36)), max_size=5).map(tuple)
+    ),
+    DigestReply: st.builds(DigestReply, numbers, st.binary(max_size=36), st.booleans()),
     Forward: st.builds(Forward, numbers, st.binary(max_size=50)),
     ForwardReply: st.builds(ForwardReply, numbers, st.none() | outcomes, st.booleans(), st.booleans()),
     Introduction: st.builds(

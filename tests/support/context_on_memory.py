@@ -20,7 +20,6 @@ from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, seal_backing_key, seal_secret
 from keycluster.cluster.environment import WrapKeyPair
-from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.commands import Caller, Outcome
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row
 from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
@@ -39,7 +38,7 @@ from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.consensus.interface import MemberStatus, StateCache
+from keycluster.node.consensus.interface import MemberStatus, StateCache, StateCopy
 from keycluster.node.operations.framework.invocation import carry_out
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.operations.registry import HANDLERS
@@ -164,7 +163,7 @@ class StillConsensus:
     async def settled(self, index: LogIndex) -> None:
         return
 
-    async def copy_state(self, path: Path) -> SnapshotMeta:
+    async def copy_state(self, path: Path) -> StateCopy:
         raise NotImplementedError
 
     def subscribe(self, cache: StateCache) -> None:

@@ -55,6 +55,7 @@ class AccessKeyRecord(Record, frozen=True):
     )
     scope: Annotated[str, Since(3)] = ""  # An operator's limited scope (`scopes.py`). `operator` is false with one.
     origin: Annotated[SessionOrigin | None, Since(3)] = None  # Set only for a session.
+    has_terms: Annotated[bool, Since(5)] = False  # If set, the session must have a row of policies and tags.
 
     def __repr__(self) -> str:
         return f"AccessKeyRecord({self.access_key_id}, account={self.account}, active={self.active})"

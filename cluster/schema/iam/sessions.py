@@ -9,6 +9,7 @@ from hashlib import sha256
 from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -124,7 +125,10 @@ def load_session_terms(state: StateReader, session: AccessKeyRecord) -> SessionT
     if not session.expires:
         return None
     row = session_terms_row(session.account, session.access_key_id)
-    return load(state, Table.SESSION_TERMS, row, SessionTermsRecord)
+    terms = load(state, Table.SESSION_TERMS, row, SessionTermsRecord)
+    # Without its policies, the session would have all of its role's permissions (security.md, 5).
+    require(terms is not None or not session.has_terms, "the row of a session's policies and tags is missing")
+    return terms
 
 
 def is_role_session(access_key: AccessKeyRecord) -> bool:

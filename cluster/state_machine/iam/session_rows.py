@@ -50,6 +50,8 @@ EXPIRED_PER_TICK_BEFORE_3: Final = 128  # Sessions had fewer rows before version
 
 def add_session(transition: Transition, session: AccessKeyRecord, terms: SessionTermsRecord | None) -> None:
     state = transition.state
+    if terms is not None and transition.version >= features.REQUIRED_SESSION_TERMS.since:
+        session = replace(session, has_terms=True)
     store(state, Table.ACCESS_KEYS, access_key_row(session.access_key_id), session)
     if terms is not None:
         _store_terms(transition, session, terms)

@@ -3,9 +3,11 @@
 import argparse
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import trio
 
@@ -15,7 +17,7 @@ from keycluster.cli.common.progress import file_progress
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.state_machine.keys.descriptions import key_material_id
-from keycluster.cluster.types import SECOND
+from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.archive.plan import RestorePlan, Until, plan_restore
 from keycluster.node.archive.replay import Replay, later_materials
@@ -62,6 +64,7 @@ class ArchiveRestore:
                 if not self._options.partial:
                     raise self._stopped_short(point_of(replay), obstacle)
                 warn(f"the restore stops at {point_of(replay)}: {obstacle}")
+            self._check_digests(replay, key)
             if not self.plan.until.is_end:
                 self._check_later_keys(replay, key)
             backup = replay.as_backup()
@@ -72,6 +75,30 @@ class ArchiveRestore:
             f"{self._timeline}: the last point that can be restored is {point}: {obstacle}",
             hint="add --partial to restore that point, and lose all later writes",
         )
+
+    def _check_digests(self, replay: Replay, key: OpenRecoveryKey) -> None:
+        """Raises CommandFailed if the state differs from a digest that no later one contradicts, unless accepted."""
+        if replay.mismatch is None or self._is_confirmed_later(replay.index, key):
+            return
+        if not self._options.trust_log:
+            raise CommandFailed(
+                f"{self._timeline}: {replay.mismatch_text}",
+                hint="use the region's own release, and add --trust-log to restore all of the log's writes",
+            )
+        warn(replay.mismatch_text)
+
+    def _is_confirmed_later(self, index: LogIndex, key: OpenRecoveryKey) -> bool:
+        """Whether the same replay, continued beyond `--until`, matches a digest again."""
+        if self.plan.until.is_end:
+            return False
+        plan = replace(self.plan, until=Until())
+        with (
+            TemporaryDirectory(dir=self._folder) as folder,
+            closing(Replay(plan, key, Path(folder), self._environment)) as later,
+        ):
+            with suppress(BackupRefused):  # The entries beyond the point needn't be usable.
+                replayed(later, plan)
+            return later.confirmed > index
 
     def _check_later_keys(self, replay: Replay, key: OpenRecoveryKey) -> None:
         """Lists the key material that the restore leaves out. Raises CommandFailed unless its loss is accepted."""

@@ -40,6 +40,8 @@ def verify_archive(
             rehearsal = _rehearsed(timeline, report, options, environment) if options.open and report.newest else None
         results.append(_result(timeline, report) | {"Rehearsal": rehearsal and rehearsal[0]})
         lines += [*_lines(timeline, report), *([] if rehearsal is None else [rehearsal[1]])]
+        if not options.open:
+            lines.append("  not checked: whether its content decrypts and replays (add --decrypt)")
         problems += len(report.problems)
     output.result({"Timelines": results}, lines=list(map(printable, lines)))
     if problems:
@@ -69,6 +71,8 @@ def _rehearsed(
             with closing(Replay(plan, key, folder / "replay", environment)) as replay:
                 if (obstacle := replayed(replay, plan)) is not None:
                     raise BackupRefused(f"it stops at {point_of(replay)}: {obstacle}")  # noqa: TRY301
+                if replay.mismatch is not None:
+                    report.problems.append(f"a restore needs --trust-log: {replay.mismatch_text}")
                 keys = rehearse(replay, folder / "node", environment)
                 line = f"  rehearsed: these shares restore {point_of(replay)}, with {keys:,} key{'s' * (keys != 1)}"
                 return {"AppliedIndex": replay.index, "Keys": keys}, line

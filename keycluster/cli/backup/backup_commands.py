@@ -109,6 +109,9 @@ def _add_archive_options(restore: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--partial", action="store_true", help="if objects are missing or damaged, restore the last point before them"
     )
+    group.add_argument(
+        "--trust-log", action="store_true", help="restore the log's writes even if the last state digests don't match"
+    )
 
 
 def _until(text: str) -> "Until":
@@ -412,8 +415,10 @@ def _restore(options: argparse.Namespace, output: Output) -> None:
                 (archive.plan.snapshot.head.recovery_key, archive.opened), config, environment, options, output
             )
         return
-    if options.until is not None or options.partial or options.lose_later_keys:
-        raise CommandFailed(f"{place} is no archive: --until, --lose-later-keys and --partial need one", status=2)
+    if options.until is not None or options.partial or options.lose_later_keys or options.trust_log:
+        raise CommandFailed(
+            f"{place} is no archive: --until, --lose-later-keys, --partial and --trust-log need one", status=2
+        )
     with local_copy(place, output) as path:
         _restore_from(_source(path, options.backup, config, environment), config, environment, options, output)
 

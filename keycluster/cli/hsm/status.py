@@ -1,14 +1,15 @@
 """`hsm status`: each member's health, its objects, and the partitions between members."""
 
 import argparse
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow_rotation
 from keycluster.cli.common.output import Output, printable
+from keycluster.cli.common.store_status import verified_line
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.types import NodeId
+from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses
 from keycluster.node.hsm.officer.health import find_partitions, settled_statuses
@@ -56,6 +57,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
+        _print_stores(members)
         if partitions:
             print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
         _print_unconfirmed(removed)
@@ -67,6 +69,13 @@ def status(options: argparse.Namespace, output: Output) -> int:
             print("\na rotation was interrupted: start or remove the members that are down, and run it again")
     has_trouble = any(member["Trouble"] for member in members)
     return NOT_REACHED if partitions or responding or value["IsRotating"] or has_trouble else 0
+
+
+def _print_stores(members: Sequence[Mapping[str, Any]]) -> None:
+    print("\n" + printable(verified_line({member["Node"]: member.get("StoreVerified") for member in members})))
+    for member in members:
+        if member.get("StoreWarning"):
+            print(printable(f"warning: {member['Node']}: {member['StoreWarning']}"))
 
 
 def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
@@ -112,6 +121,8 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "LinkVersion": response.link_version,
         "Reaches": [each.node for each in peers if each.is_reached],
         "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},
+        "StoreVerified": response.store_verified / SECOND or None,
+        "StoreWarning": response.store_warning,
     }
     if response.counts:
         value["Counts"] = {kind.title().replace("_", ""): count for kind, count in response.counts.items()}

@@ -18,6 +18,7 @@ from keycluster.cli.common.connection import endpoints_file, read_region, region
 from keycluster.cli.common.link_status import link_line
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.seal_status import untested_lines
+from keycluster.cli.common.store_status import verified_line
 from keycluster.cli.region.node_reports import STATUS_S_MAX, NodeReport, RegionReports
 from keycluster.cluster.wire.admin import NodeStatusResponse, RegionLink
 from keycluster.health.catalogue import problems
@@ -137,6 +138,7 @@ class RegionView(RegionReports):
             "in_endpoints_file": is_listed,
             "audit_bytes": status.audit_bytes if status is not None else None,
             "audit_oldest": status.audit_oldest if status is not None else None,
+            "stores_verified": status.condition.stores_verified if status and status.condition else None,
             "seals": [
                 {name: getattr(seal, name) for name in seal.__struct_fields__}
                 for seal in (status.seals if status is not None else ())
@@ -163,6 +165,8 @@ def status(options: argparse.Namespace, output: Output) -> int:
                 print(printable(line))
             if view.newest is not None and view.newest.audit_signed is not None:
                 print(f"its audit trail is signed up to {_minute(view.newest.audit_signed)}")
+            if view.newest is not None:
+                print(printable(verified_line({node["id"]: node["stores_verified"] for node in region["nodes"]})))
             for line in backup_lines(view.newest) if view.newest is not None else ():
                 print(line)
             for link in view.links:

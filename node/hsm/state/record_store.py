@@ -18,13 +18,12 @@ A record's *place* is its sequence number in this store. Other members use it as
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, Final
 
-import apsw
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -34,6 +33,7 @@ from msgspec.structs import astuple
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.store.database import Database, Schema
 from keycluster.cluster.store.errors import StoreDamaged, store_errors
+from keycluster.cluster.store.structure import check_structure
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
@@ -42,6 +42,8 @@ from keycluster.node.hsm.facts import RecordId, is_news
 FILE_NAME: Final = "facts.db"
 STORE_KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
+REWRITTEN: Final = 1
+"""The file's mark (`Database.rewrite`) while no record has been deleted or replaced since its last rewrite."""
 
 _SCHEMA: Final = Schema(
     (
@@ -101,7 +103,7 @@ class RecordStore:
     """The database of signed records, with an in-memory copy. Create it with `open`; the caller must close it."""
 
     def __init__(self, database: Database, key: bytes, entropy: Entropy) -> None:
-        self._database = database
+        self.database = database
         self._cipher = AESGCM(key)
         self._entropy = entropy
         self._records: dict[RecordId, tuple[int, Fact]] = {}
@@ -114,6 +116,8 @@ class RecordStore:
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
         self.set_aside: dict[RecordId, Fact] = {}
+        self._nonces: dict[tuple[int, bytes], bytes] = {}
+        """The nonce of each committed row. It identifies the row's version, so a verification finds lost writes."""
         self._load()
         self.has_revocations = any(self.of(FactKind.REVOCATION))
         self.link_version = max((kind.link_version for kind, _ in self._records), default=1)
@@ -127,13 +131,33 @@ class RecordStore:
             Database.create(disk, path, _SCHEMA, lambda _connection: None)
         database = Database.open(disk, path, _SCHEMA)
         try:
-            return cls(database, key, entropy)
+            with store_errors(path):
+                # No set hash proves that all rows are there, so only damage outside their pages can be repaired.
+                check_structure(database.writer, path, table="rows")
+            store = cls(database, key, entropy)
+            database.repair()
         except BaseException:
             database.close()
             raise
+        return store
+
+    def verification(self) -> Generator[None, None, None]:
+        """Verifies in steps that the file has exactly the committed rows. Raises `StoreDamaged`.
+
+        The first step checks the file's structure, and blocks. Each later step verifies one row.
+        """
+        with self.database.checked_commit(_SCHEMA, self._nonces.copy) as (connection, expected):
+            yield
+            for table, key, sealed in connection.execute("SELECT tab, key, record FROM rows"):
+                self._open(table, key, sealed)
+                if expected.pop((table, key), None) != sealed[:NONCE_BYTES]:
+                    raise StoreDamaged(self.database.path, f"a row of table {table} is outdated")
+                yield
+            if expected:
+                raise StoreDamaged(self.database.path, "some of its rows are missing")
 
     def close(self) -> None:
-        self._database.close()
+        self.database.close()
 
     # Reads, on the event loop.
 
@@ -180,28 +204,45 @@ class RecordStore:
 
     def write(self, change: StoreUpdate) -> None:
         """Commits the change to disk. Blocking. Raises `StoreError`."""
-        with self._database.transaction() as connection:
-            for place, record in enumerate(change.records, self.last_place + 1):
-                stored = _StoredFact(*astuple(record), change.time)  # type: ignore[call-arg]
-                self._put(connection, _Table.FACTS, _row_name((record.kind, record.name)), (place, stored))
-            for name in change.erased:
-                _delete(connection, _Table.FACTS, _row_name(name))
-            for material, state in change.keys.items():
-                self._put(connection, _Table.KEYS, material, state)
-            for material in change.forgotten:
-                _delete(connection, _Table.KEYS, material)
-            for node, place in change.places.items():
-                self._put(connection, _Table.PLACES, node.encode(), place)
-            for released in self._released(change):
-                _delete(connection, _Table.WITHHELD, released)
-            for withheld in change.withheld:
-                self._put(connection, _Table.WITHHELD, withheld, 0)
-            for record in change.set_aside:
-                self._put(connection, _Table.SET_ASIDE, _row_name((record.kind, record.name)), record)
-            for name in change.settled:
-                _delete(connection, _Table.SET_ASIDE, _row_name(name))
-        if self._database.wal_is_large:
-            self._database.checkpoint()
+        rows = {(table, key): self._seal(table, key, value) for table, key, value in self._rows_of(change)}
+        with self.database.writing:
+            with self.database.transaction() as connection:
+                for row, sealed in rows.items():
+                    if sealed is None:
+                        connection.execute("DELETE FROM rows WHERE tab = ? AND key = ?", row)
+                    else:
+                        connection.execute("INSERT OR REPLACE INTO rows VALUES(?, ?, ?)", (*row, sealed))
+                if any(row[0] in (_Table.FACTS, _Table.SET_ASIDE) and row in self._nonces for row in rows):
+                    connection.pragma("user_version", 0)  # Removes `REWRITTEN`: the old record may hold a wrapped key.
+            for row, sealed in rows.items():
+                if sealed is None:
+                    self._nonces.pop(row, None)
+                else:
+                    self._nonces[row] = sealed[:NONCE_BYTES]
+        if self.database.wal_is_large:
+            self.database.checkpoint()
+
+    def _rows_of(self, change: StoreUpdate) -> Iterator[tuple[_Table, bytes, Any]]:
+        """Yields the table, key and value of each row to write, with None for a deletion. The last value counts."""
+        for place, record in enumerate(change.records, self.last_place + 1):
+            stored = _StoredFact(*astuple(record), change.time)  # type: ignore[call-arg]
+            yield _Table.FACTS, _row_name((record.kind, record.name)), (place, stored)
+        for name in change.erased:
+            yield _Table.FACTS, _row_name(name), None
+        for material, state in change.keys.items():
+            yield _Table.KEYS, material, state
+        for material in change.forgotten:
+            yield _Table.KEYS, material, None
+        for node, place in change.places.items():
+            yield _Table.PLACES, node.encode(), place
+        for released in self._released(change):
+            yield _Table.WITHHELD, released, None
+        for withheld in change.withheld:
+            yield _Table.WITHHELD, withheld, 0
+        for record in change.set_aside:
+            yield _Table.SET_ASIDE, _row_name((record.kind, record.name)), record
+        for name in change.settled:
+            yield _Table.SET_ASIDE, _row_name(name), None
 
     def remember(self, change: StoreUpdate) -> None:
         """Applies a change that `write` has committed to the in-memory copy."""
@@ -231,10 +272,11 @@ class RecordStore:
         return [record.name for record in change.records if self.is_withheld(record)]
 
     def _load(self) -> None:
-        with store_errors(self._database.path):
-            rows: list[Any] = self._database.writer.execute("SELECT tab, key, record FROM rows").fetchall()
+        with store_errors(self.database.path):
+            rows: list[Any] = self.database.writer.execute("SELECT tab, key, record FROM rows").fetchall()
         for table, key, sealed in rows:
             content = self._open(table, key, sealed)
+            self._nonces[table, key] = sealed[:NONCE_BYTES]
             if table == _Table.FACTS:
                 place, stored = msgspec.msgpack.decode(content, type=tuple[int, _StoredFact])
                 self._index(place, Fact(*astuple(stored)[:-1]), stored.stored_at)
@@ -249,18 +291,17 @@ class RecordStore:
                 self.places[NodeId(key.decode())] = msgspec.msgpack.decode(content, type=int)
         self._order.sort()
 
-    def _put(self, connection: apsw.Connection, table: _Table, key: bytes, value: Any) -> None:
+    def _seal(self, table: _Table, key: bytes, value: Any) -> bytes | None:
+        if value is None:
+            return None
         nonce = self._entropy.random_bytes(NONCE_BYTES)
-        record = nonce + self._cipher.encrypt(nonce, msgspec.msgpack.encode(value), bytes([table]) + key)
-        connection.execute("INSERT OR REPLACE INTO rows VALUES(?, ?, ?)", (int(table), key, record))
+        return nonce + self._cipher.encrypt(nonce, msgspec.msgpack.encode(value), bytes([table]) + key)
 
     def _open(self, table: int, key: bytes, record: bytes) -> bytes:
         try:
             return self._cipher.decrypt(record[:NONCE_BYTES], record[NONCE_BYTES:], bytes([table]) + key)
         except (InvalidTag, TypeError, ValueError):
-            raise StoreDamaged(
-                self._database.path, f"a row of table {table} is corrupt, or isn't this node's"
-            ) from None
+            raise StoreDamaged(self.database.path, f"a row of table {table} is corrupt, or isn't this node's") from None
 
 
 def _material(key: Fact) -> tuple[bytes, bytes]:
@@ -270,7 +311,3 @@ def _material(key: Fact) -> tuple[bytes, bytes]:
 
 def _row_name(name: RecordId) -> bytes:
     return bytes([name[0]]) + name[1]
-
-
-def _delete(connection: apsw.Connection, table: _Table, key: bytes) -> None:
-    connection.execute("DELETE FROM rows WHERE tab = ? AND key = ?", (int(table), key))

@@ -183,6 +183,8 @@ class StateChecks:
     def moved(
         self, node: SimNode, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched
     ) -> None:
+        if node.is_damaged:
+            return
         self.on_applied(entries, outcomes)
         self.on_rows(node, touched)
         self.key_stores.applied(entries, outcomes)
@@ -267,14 +269,17 @@ class StateChecks:
         """Traces and checks a node's log line."""
         line = line_of(event, rest)
         self._trace.note(self._now_ns(), lane, level, line)
-        if is_fault_of_ours(level, event, rest):
+        node = self.nodes.get(NodeId(lane))
+        if is_fault_of_ours(level, event, rest) and not (node is not None and node.is_damaged):
             self.found(_LOG, f"{lane}: {line}")
         if event == KILLED:
             check_kill(self.nodes[NodeId(lane)], rest["server"], self.found)
 
     def _look_at_failure(self, failed: SimNode) -> None:
         """Hits a coverage mark if the failed node is the second voter to fail during a membership change."""
-        running = [node.running for node in self.nodes.values() if node.running is not None and not node.is_paused]
+        running = [
+            node.running for node in self.nodes.values() if node.running and not node.is_paused and not node.is_damaged
+        ]
         newest = max((one.member for one in running), key=lambda m: m.replica.core.last_index, default=None)
         if newest is None:
             return

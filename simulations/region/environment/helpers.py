@@ -13,9 +13,10 @@ HELPER_S: Final = 0.2
 THREAD_S: Final = 0.02
 
 STAND_INS: Final[dict[str, Callable[[bytes], bytes]]] = {
-    "keycluster.node.hsm.passwords": lambda question: sha256(question).digest()
+    "keycluster.node.hsm.passwords": lambda question: sha256(question).digest(),
+    "keycluster.node.system.page_cache": lambda _path: b"",
 }
-"""Fast replacements for helpers that are slow by design. Argon2id would dominate the time of a run."""
+"""Replacements for helpers. Argon2id would dominate the time of a run, and a simulated disk has no kernel cache."""
 
 
 class SimHelpers:

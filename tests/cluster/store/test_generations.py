@@ -59,7 +59,7 @@ def test_move_goes_on_after_a_power_cut(operations) -> None:
 def test_move_ends_without_a_digest_if_a_row_was_put_back_or_lost(disk, is_lost) -> None:
     """A leader that showed the digest of such a state would make all sound members stop."""
     state = filled(disk)
-    sql, where = state._database.writer.execute, "WHERE tab = 3 AND key = x'303030'"
+    sql, where = state.database.writer.execute, "WHERE tab = 3 AND key = x'303030'"
     (old,) = sql(f"SELECT record FROM rows {where}").fetchall()
     write(state, {(3, b"000"): b"disabled"})
     if is_lost:

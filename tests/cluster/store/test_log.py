@@ -298,7 +298,7 @@ def test_log_changed_by_hand_is_damaged(disk: CrashDisk, keys: StateKeys, log: L
     with pytest.raises(StoreDamaged) as caught:
         LogStore.open(disk, FOLDER, keys)
     assert "log.db is damaged" in str(caught.value)
-    assert "join again" in str(caught.value)
+    assert "Damaged store" in str(caught.value)
     assert "\n" not in str(caught.value)
 
 

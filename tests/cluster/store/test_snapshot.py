@@ -158,7 +158,7 @@ def test_snapshot_of_other_keys_is_refused(disk: CrashDisk, sender: StateStore) 
 def test_snapshot_of_a_damaged_state_is_refused(disk: CrashDisk, sender: StateStore, receiver: StateStore) -> None:
     """A row rotten at the sender doesn't spread, though the file's own MAC is good; and the sender can find out."""
     sender.verify()
-    with sender._database.transaction() as connection:
+    with sender.database.transaction() as connection:
         connection.execute("DELETE FROM rows WHERE key = x'37'")
     meta = sender.write_snapshot(OUT)
     with pytest.raises(SnapshotRefused, match="rows don't match"):

@@ -390,7 +390,7 @@ def test_state_changed_by_hand_is_damaged(disk: CrashDisk, keys: StateKeys, appl
     with pytest.raises(StoreDamaged) as caught:
         StateStore.open(disk, FOLDER, keys)
     assert "state.db is damaged" in str(caught.value)
-    assert "join again" in str(caught.value)
+    assert "Damaged store" in str(caught.value)
     assert "\n" not in str(caught.value)
     assert "value" not in str(caught.value).replace("a stored value has the wrong type", "")
 

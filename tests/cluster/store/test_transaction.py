@@ -83,7 +83,7 @@ def test_a_bulk_batch_rolls_back_a_failed_savepoint(disk, undone) -> None:
 
 def test_a_row_that_every_entry_changes_is_read_and_written_once(disk) -> None:
     state, statements = filled(disk), []
-    state._database.writer.exec_trace = lambda _cursor, statement, _values: statements.append(statement) or True
+    state.database.writer.exec_trace = lambda _cursor, statement, _values: statements.append(statement) or True
     state.apply([entry(index) for index in range(2, 50)], lambda tx, one: tx.put(3, b"000", one.payload))
     assert [statement.split()[0] for statement in statements if " rows " in statement] == ["SELECT", "INSERT"]
 

@@ -20,8 +20,8 @@ from keycluster.cluster.wire.errors import (
     LimitExceededException,
     NotFoundException,
 )
-from keycluster.node.backup.producer import BackupProducer
-from keycluster.node.consensus.interface import NoSpaceForCopy
+from keycluster.node.backup.producer import BackupProducer, part_checksums
+from keycluster.node.consensus.interface import NoSpaceForCopy, StateCopy
 from keycluster.node.identity.recovery_key import derive_recovery_key, seal_recovery_key
 from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.context_on_memory import NOW, REGION, MemoryState, StillConsensus
@@ -36,11 +36,12 @@ class CopyingConsensus(StillConsensus):
 
     has_room = True
 
-    async def copy_state(self, path: Path) -> SnapshotMeta:
+    async def copy_state(self, path: Path) -> StateCopy:
         if not self.has_room:
             raise NoSpaceForCopy
         RealDisk().write_at(path, 0, bytes(1_000_000))
-        return SnapshotMeta(self.view.applied_index, Term(1), Membership((NodeId("node-a"),)), None)
+        snapshot = SnapshotMeta(self.view.applied_index, Term(1), Membership((NodeId("node-a"),)), None)
+        return StateCopy(snapshot, part_checksums(RealDisk(), path))
 
 
 class InlineDisk(RealDisk):
@@ -73,6 +74,15 @@ def maker(tmp_path: Path, consensus: CopyingConsensus) -> BackupProducer:
         entropy=RealEntropy(),
         disk=InlineDisk(),
     )
+
+
+async def test_a_copy_that_changes_after_its_verification_is_not_sent(maker: BackupProducer, tmp_path: Path) -> None:
+    backup = await maker.begin()
+    await maker.read(backup.id, 0)
+    RealDisk().write_at(tmp_path / "copy", 999_999, b"\1")
+    with pytest.raises(KMSInternalException, match="damaged the backup"):
+        await maker.read(backup.id, 1)
+    assert not (tmp_path / "copy").exists()
 
 
 async def test_a_copy_goes_once_nobody_reads_it(

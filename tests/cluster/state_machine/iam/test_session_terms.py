@@ -2,10 +2,12 @@
 
 import pytest
 
+from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam import sessions
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.iam.sessions import GetSessionToken, RevokeRoleSessions
-from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.records import Table, load
 from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine.iam import sessions as iam_sessions
 from keycluster.cluster.types import SECOND
@@ -29,6 +31,18 @@ def test_a_session_token_lasts_15_minutes_to_36_hours(seconds, code):
     machine = IdentityMachine()
     outcome = machine.apply(GetSessionToken(seconds, machine.credential("ASIA")), caller=machine.traveller())
     assert (outcome.error_code or "") == code
+
+
+def test_a_session_whose_policies_are_missing_is_not_taken_for_one_without_policies():
+    machine = IdentityMachine()
+    alice = machine.traveller()
+    machine.create_role("a")
+    machine.made(machine.new_session("a", policy=MAY_TAKE_ROLES), caller=alice)
+    [(row, _)] = machine.state.scan(Table.SESSION_TERMS, limit=9)
+    session = load(machine.state, Table.ACCESS_KEYS, row[len(ACCOUNT) :], AccessKeyRecord)
+    machine.state.delete(Table.SESSION_TERMS, row)
+    with pytest.raises(InvariantBroken, match="policies and tags is missing"):
+        sessions.load_session_terms(machine.state, session)
 
 
 def test_expired_sessions_leave_no_rows():

@@ -1,0 +1,21 @@
+"""A helper process that drops a file from the kernel's page cache, so that the next reads come from the disk.
+
+The node can't do that itself: closing any descriptor of a file releases all of the process's POSIX locks on it,
+including SQLite's.
+"""
+
+import os
+import sys
+
+
+def answer(path: bytes) -> bytes:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+    finally:
+        os.close(descriptor)
+    return b""
+
+
+if __name__ == "__main__":
+    answer(sys.stdin.buffer.read())
