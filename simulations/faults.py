@@ -50,6 +50,7 @@ class FaultKind(StrEnum):
     DISK_STALL = "disk-stall"  # The disk completes no operations for a while.
     APPLY_HANG = "apply-hang"  # A member stops applying entries, but otherwise keeps running.
     BIT_ROT = "bit-rot"  # A bit flips in a file or snapshot, or a leader's state silently loses a row.
+    LIVE_DAMAGE = "live-damage"  # A bit flips, or a page is zeroed, in a database of a running node.
     DISK_FULL = "disk-full"
     DISK_ERROR = "disk-error"  # The disk fails one sync, or all writes and syncs for a while.
     ROLLED_BACK = "rolled-back"  # A node starts on an old copy of its disk.
@@ -157,6 +158,7 @@ SHAPES: dict[FaultKind, FaultShape] = {
     FaultKind.DISK_STALL: _LEASE_LONG,
     FaultKind.APPLY_HANG: FaultShape(50 * MILLISECOND, 3 * SECOND),
     FaultKind.BIT_ROT: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.2),
+    FaultKind.LIVE_DAMAGE: FaultShape(0, 0),
     FaultKind.DISK_FULL: FaultShape(100 * MILLISECOND, 2 * SECOND, 0.3),
     FaultKind.DISK_ERROR: FaultShape(20 * MILLISECOND, 2 * SECOND, 0.3),
     FaultKind.ROLLED_BACK: FaultShape(5 * MILLISECOND, 1_500 * MILLISECOND, 0.15),

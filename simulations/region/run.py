@@ -5,6 +5,8 @@
 - Quiescence: the rest return, and unfinished joins and removals are completed. All members must serve.
 - Checks of the clients' history and the contents of the disks.
 - With an archive: the loss of all machines, and a restore.
+
+A run with live damage has other phases (`live_damage.py`).
 """
 
 import random
@@ -37,6 +39,7 @@ from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.key_stores import look_at_copies
 from keycluster.simulations.region.checks.unanswered import UnansweredWrites
 from keycluster.simulations.region.environment.deterministic import run_deterministically
+from keycluster.simulations.region.environment.objects import ARCHIVE
 from keycluster.simulations.region.faults.amid_change import draw_survivors
 from keycluster.simulations.region.faults.client_faults import CLIENT_STRIKES
 from keycluster.simulations.region.faults.clock_jump_faults import LEAP_STRIKES
@@ -53,6 +56,7 @@ from keycluster.simulations.region.finish import LIVENESS, demand_liveness, quie
 from keycluster.simulations.region.hsms.cluster import TenantCluster
 from keycluster.simulations.region.hsms.faults import have_troubles
 from keycluster.simulations.region.hsms.key_store import demand_keys_in_hsms, make_tenant
+from keycluster.simulations.region.live_damage import DamageScenario, draw_damage
 from keycluster.simulations.region.majority_lost import demand_recovery
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import RegionShape, SimRegion, az_name, open_region
@@ -64,6 +68,7 @@ from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
 from keycluster.simulations.trace import EventKind, Trace
 from keycluster.simulations.workload.plan import Plan, draw_plan
+from keycluster.simulations.workload.step_context import StepContext
 
 STRIKES: Final[dict[FaultKind, Strike]] = {
     **NETWORK_STRIKES,
@@ -76,7 +81,9 @@ STRIKES: Final[dict[FaultKind, Strike]] = {
     **LAG_STRIKES,
     **LEAP_STRIKES,
 }
-SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(kind for kind in FaultKind if kind in STRIKES)
+SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(
+    kind for kind in FaultKind if kind in STRIKES or kind is FaultKind.LIVE_DAMAGE
+)
 
 GAP_SCALE: Final = 1.5  # Fewer faults per second than in the core simulator, since nodes do more between them.
 BEGIN_S_MAX: Final = 20.0
@@ -161,11 +168,22 @@ def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
 
 def _draw(spec: RunSpec) -> _RunPlan:
     rng = random.Random(f"shape/{spec.seed}")
+    if (damage := draw_damage(spec)) is not None:
+        return _RunPlan(
+            shape=RegionShape(voters=3),
+            retention=rng.choice(RETENTIONS),
+            wal_pages_large=rng.choice(WAL_PAGES),
+            faults=(damage,),
+            plan=draw_plan(spec.seed),
+            archive=ArchiveConfig(ARCHIVE, strict=True),
+            hsm_azs=(),
+            processes=rng.choice(PROCESSES),
+        )
     voters, learners, azs = rng.choice(VOTERS), rng.choice(LEARNERS), rng.choice(AZS)
     shape = RegionShape(voters=spec.nodes or voters, learners=learners, azs=azs)
     faults = spec.faults
     if faults is None:
-        kinds = SUPPORTED if spec.kinds is None else [kind for kind in spec.kinds if kind in STRIKES]
+        kinds = [kind for kind in (SUPPORTED if spec.kinds is None else spec.kinds) if kind in STRIKES]
         nodes = shape.voters + shape.learners
         faults = draw_schedule(spec.seed, time_ns=spec.time_ns, kinds=kinds, nodes=nodes, gap_scale=GAP_SCALE)
     hsm_azs = _draw_hsm_azs(spec.seed, faults)
@@ -260,17 +278,20 @@ class _Run:
         report = self._report
         async with open_region(f"{self._spec.seed}", trace=self._trace) as region:
             try:
-                await self._run_in(region)
+                work = await self._start(region)
+                if (damage := draw_damage(self._spec)) is not None and self._archive is not None:
+                    await self._run_with_damage(region, work, self._archive, damage)
+                else:
+                    await self._run_with_schedule(region, work)
             finally:
                 report.simulated_ns = region.wire.now_ns
                 report.effects.update(_disk_effects(region))
         report.failures += region.checks.failures
         report.events = region.wire.fired
 
-    async def _run_in(self, region: SimRegion) -> None:
+    async def _start(self, region: SimRegion) -> SimWorkload:
         drawn, template, spec = self._drawn, self._template, self._spec
         region.checks.on_applied, region.checks.on_settled = self._unanswered.moved, self._unanswered.settled
-        nemesis = Nemesis(region, strikes=STRIKES, trace=self._trace)
         region.retention, region.wal_pages_large = drawn.retention, drawn.wal_pages_large
         region.release, region.processes, region.archive = template.release, drawn.processes, drawn.archive
         region.objects.objects.update(template.objects)
@@ -284,9 +305,27 @@ class _Run:
         if drawn.plan.quota is not None:
             await _set_quota(region, list(region.access_keys)[drawn.plan.accounts - 1], keys_max=drawn.plan.quota)
         work = SimWorkload(region, drawn.plan, seed=f"{spec.seed}", history=self._history, trace=self._trace)
+        await self._begin_archive(region, work)
+        return work
+
+    async def _run_with_damage(
+        self, region: SimRegion, work: SimWorkload, archive: ArchiveScenario, fault: Fault
+    ) -> None:
+        async def play(step: StepContext) -> None:
+            await DamageScenario(region, archive, step.caller, fault.rng()).run()
+            self._report.faults[fault.kind.value] += 1
+
+        await work.by_visitor(play)
+        if not self._report.faults:  # A client ends silently if it can't reach the region.
+            region.checks.found(LIVENESS, "the client couldn't finish its calls")
+        if not region.checks.failures:
+            await archive.demand_restore()
+
+    async def _run_with_schedule(self, region: SimRegion, work: SimWorkload) -> None:
+        drawn, spec = self._drawn, self._spec
+        nemesis = Nemesis(region, strikes=STRIKES, trace=self._trace)
         nemesis.clients, nemesis.programs = work.names, work.clients
         nemesis.one_off = work.one_off
-        await self._begin_archive(region, work)
         tenant = await make_tenant(region, work, drawn.hsm_azs) if drawn.hsm_azs else None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(work.run)

@@ -137,4 +137,4 @@ def test_failure_of_the_simulator_is_reported_as_such(monkeypatch: pytest.Monkey
 
 def test_every_fault_has_a_strike() -> None:
     """Every supported kind can be requested."""
-    assert set(SUPPORTED) == set(region_run.STRIKES)
+    assert set(SUPPORTED) == {*region_run.STRIKES, FaultKind.LIVE_DAMAGE}

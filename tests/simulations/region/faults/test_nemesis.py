@@ -60,7 +60,12 @@ def test_all_that_a_region_can_suffer_is_supported() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(
-    "kind", [kind for kind in SUPPORTED if kind not in {FaultKind.REMOVE, *CLIENT_STRIKES, *LAG_STRIKES}]
+    "kind",
+    [
+        kind
+        for kind in SUPPORTED
+        if kind not in {FaultKind.LIVE_DAMAGE, FaultKind.REMOVE, *CLIENT_STRIKES, *LAG_STRIKES}
+    ],
 )
 def test_fault_has_an_effect_and_the_region_recovers(kind: FaultKind) -> None:
     """The fault happens under writes, and causes no finding."""
@@ -151,7 +156,7 @@ def test_disks_lose_data_one_at_a_time(seed: int) -> None:
         nemesis = nemesis_of(region)
         node = region.nodes[region.known_voters()[seed % 3]]
         nemesis.doubtful = node
-        faults = [fault(kind, number, seed=seed) for number, kind in enumerate(SUPPORTED)]
+        faults = [fault(kind, number, seed=seed) for number, kind in enumerate(filter(STRIKES.get, SUPPORTED))]
         await nemesis.run(faults, time_ns=SECOND // 2)
         assert not nemesis.counts
         assert len(region.serving()) == 3
