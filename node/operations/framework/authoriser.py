@@ -257,7 +257,10 @@ class Authoriser:
         terms_row = Table.SESSION_TERMS, session_terms_row(record.account, record.access_key_id)
         if len(self._sessions) >= SESSIONS_MAX:
             self._sessions.clear()
-        known = _Session(RoleSession(role, record.created, issuer), None if view.get(*terms_row) is None else terms_row)
+        # If damage hides the row, `_terms` must reject the session, not give it all of its role's permissions
+        # (security.md, 5). Sessions from before region version 5 don't record whether they have one.
+        has_terms = record.has_terms or view.get(*terms_row) is not None
+        known = _Session(RoleSession(role, record.created, issuer), terms_row if has_terms else None)
         self._sessions[caller.access_key_id] = known
         return known
 
