@@ -33,6 +33,8 @@ from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.table_watcher import TableWatcher
 
 SNAPSHOT_EVERY_NS: Final = DAY
+DOUBT_EVERY_S: Final = 3_600.0
+"""The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
 CHECK_EVERY_S: Final = 300.0
 PRUNE_EVERY_S: Final = 3_600.0
 STAND_IN_S: Final = 60.0
@@ -66,6 +68,7 @@ class Archiver:
         self._config = config
         self._consensus = consensus
         self._diverged_upto = source.diverged_upto
+        self._doubtful_upto, self._doubted_at = LogIndex(0), -inf
         self._checker = ChainChecker(environment.helpers)
         self._entropy = entropy = environment.entropy
         store = open_archive(config.objects, environment)
@@ -173,12 +176,17 @@ class Archiver:
             return await self._snapshot_after(wait_s, archive, begins_chain=True)
         if (fault := await self._check(archive, chain)) is not None:
             return await self._repair(fault, archive)
-        # A member with a wrong state may have written the snapshot, or the digests in the segments after it.
-        is_doubtful = (diverged := self._diverged_upto()) is not None and chain.snapshot.index <= diverged
-        if is_doubtful or abs(applied_time(view) - chain.snapshot.time) >= SNAPSHOT_EVERY_NS:
+        if self._is_doubtful(chain) or abs(applied_time(view) - chain.snapshot.time) >= SNAPSHOT_EVERY_NS:
             return await self._snapshot_after(0, archive, begins_chain=False)
         self._overdue = self._snapshot_failure = None
         return LOOK_EVERY_S
+
+    def _is_doubtful(self, chain: ArchiveChain) -> bool:
+        """Whether a member with a wrong state may have written the snapshot, or the digests of later segments."""
+        diverged, now = self._diverged_upto(), trio.current_time()
+        if diverged is not None and diverged > self._doubtful_upto and now - self._doubted_at >= DOUBT_EVERY_S:
+            self._doubtful_upto, self._doubted_at = diverged, now
+        return chain.snapshot.index <= self._doubtful_upto
 
     def _needs_configuration(self) -> bool:
         """Any node starts the archive. If the nodes' settings differ, the leader's apply."""

@@ -327,7 +327,7 @@ class StateChecks:
 
     def _look_at_state(self, node: SimNode) -> None:
         running = node.running
-        if running is not None:
+        if running is not None and not node.is_damaged:
             self._look_at_digest(node, running.member.stores.state.view.applied_index)
 
     def _look_at_digest(self, node: SimNode, index: LogIndex) -> None:

@@ -10,6 +10,7 @@ from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import FIRST, Versions
 from keycluster.node.release import THIS_RELEASE
+from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import RegionShape
 from tests.support.node.archive_scene import play, soon
 from tests.support.simulations.region.quiet_region import in_region
@@ -62,6 +63,8 @@ def test_the_member_that_differs_from_a_majority_stops_and_the_archive_gets_a_ne
         await soon(lambda: len(region.serving()) == 2, 3)
         await soon(lambda: scene.archive.chain.snapshot.index >= index)
         await scene.assert_restores_exactly()
+        odd.state = NodeState.DOWN
+        odd.start()  # It is outvoted again, which must not cause a snapshot each time.
         await trio.sleep(WAIT_S)
         assert len(region.serving()) == len(scene.names("snapshots")) == 2
 
