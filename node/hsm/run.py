@@ -15,7 +15,7 @@ import trio
 
 from keycluster.cluster.environment import ByteStream, Environment, ServeLimits, StreamHandler
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.store.errors import DiskFull, StoreError
+from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
@@ -44,7 +44,7 @@ from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import reported_version, write_report
 from keycluster.node.hsm.state.member_tls import MemberTls
 from keycluster.node.hsm.state.peer_connections import PeerConnections
-from keycluster.node.hsm.state.record_store import REWRITTEN, RecordStore
+from keycluster.node.hsm.state.record_store import DAMAGED_NAME, REWRITTEN, RecordStore
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
@@ -199,8 +199,17 @@ class HsmNode:
         while True:
             await trio.sleep(UPKEEP_POLL_S)
             if self.upkeep.begin_if_due(self.sharing.others()):
-                await self.upkeep.verify()
+                await self._verify_store()
                 await self._erase_deleted()
+
+    async def _verify_store(self) -> None:
+        try:
+            await self.upkeep.verify()
+        except StoreDamaged as damage:
+            marker = damage.path.with_name(DAMAGED_NAME)
+            with suppress(OSError):  # The damage is the more informative error.
+                await self._disk.run(partial(self._disk.replace, marker, f"{damage}\n".encode()))
+            raise
 
     async def _erase_deleted(self) -> None:
         database = self.sharing.store.database

@@ -126,6 +126,18 @@ async def test_an_hsm_node_erases_a_deleted_key_from_its_files(tmp_path):
         assert (await node.members.status(())).store_verified > verified
 
 
+@pytest.mark.virtual_time
+async def test_a_restart_does_not_clear_the_damage_of_an_hsm_node(tmp_path):
+    async with hsm_cluster(tmp_path) as cluster:
+        node = cluster.running[0]
+        node.sharing.store.database.writer.execute("DELETE FROM rows WHERE tab = 3")
+        with pytest.raises(StoreDamaged, match="missing"):
+            await node._verify_store()
+        await cluster.stop(0)
+        with pytest.raises(StoreDamaged, match="has failed a verification"):
+            await cluster.start(0)
+
+
 @pytest.mark.parametrize(
     ("statement", "message"),
     [

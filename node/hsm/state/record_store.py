@@ -40,6 +40,9 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.node.hsm.facts import RecordId, is_news
 
 FILE_NAME: Final = "facts.db"
+DAMAGED_NAME: Final = "damaged"
+"""A marker beside the database, which has failed a verification. Only a running node knows which rows it has written,
+so after a restart the same file would pass, and the member would serve without the lost keys and revocations."""
 STORE_KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 REWRITTEN: Final = 1
@@ -127,6 +130,8 @@ class RecordStore:
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "RecordStore":
         """Opens the database, creating it if necessary. Blocking. Raises `StoreError`."""
         path = folder / FILE_NAME
+        if disk.size(folder / DAMAGED_NAME):
+            raise StoreDamaged(path, f"it has failed a verification, as {folder / DAMAGED_NAME} records")
         if not disk.size(path):
             Database.create(disk, path, _SCHEMA, lambda _connection: None)
         database = Database.open(disk, path, _SCHEMA)
