@@ -189,7 +189,7 @@ def test_flipped_bytes_are_malformed_or_a_message(message: PeerMessage, data: st
     except PeerMessageMalformed:
         return
     without_term = Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
-    assert isinstance(changed, without_term) or 0 <= changed.term < 2**63
+    assert isinstance(changed, without_term | DigestQuery | DigestReply) or 0 <= changed.term < 2**63
 
 
 @pytest.mark.parametrize(

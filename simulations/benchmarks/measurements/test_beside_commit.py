@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from keycluster.simulations.benchmarks.processes import Region, region
-from tests.support.region.closed_loop import ClosedLoop, compare
+from tests.support.region.rate_comparison import ClosedLoop, compare
 from tests.support.released import unpack
 
 COMMIT = os.environ.get("KEYCLUSTER_BESIDE")

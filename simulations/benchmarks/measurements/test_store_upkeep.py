@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 from keycluster import KeyClient
 from keycluster.simulations.benchmarks.ready_made import native_unit
 from tests.support.region import upgrade_region
-from tests.support.region.closed_loop import ClosedLoop, compare
 from tests.support.region.encrypt_probe import start_probe
+from tests.support.region.rate_comparison import ClosedLoop, compare
 from tests.support.region.upgrade_region import HERE, Release, UpgradeRegion, free_port
 from tests.support.waiting import until
 

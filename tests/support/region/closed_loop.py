@@ -1,96 +1,39 @@
-"""Compares the rates of two nodes, by loading them in short turns."""
+"""A closed-loop load for measurements: each caller sends its next request as soon as it gets a response."""
 
-import math
-import selectors
 import time
-from contextlib import ExitStack
-from itertools import repeat
-from statistics import mean, stdev
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Iterator
 
-import msgspec
+import trio
 
-from keycluster import SyncKeyClient
-from keycluster.client.endpoints import Credentials
-from keycluster.cluster.wire.operations import DecryptRequest, EncryptRequest, GenerateDataKeyRequest
-from keycluster.simulations.benchmarks.light import Connection, connect, count_frame_replies, count_http_responses
+from keycluster import KeyClient
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds
-from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, aws_request, logged_in, native_frame
+from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
 
-CALLS_A_ROUND = 256
-"""A round is this short because a shared machine's speed can halve within half a second."""
-BLOCKS = 20
-STUDENT_T = 2.09  # For a 95 % confidence interval of the mean of 20 blocks.
+CALLERS = 64
+CALLS_A_ROUND = 10_000
 
 
-def request_with_new_key(node: Region, operation: str) -> msgspec.Struct:
-    with SyncKeyClient.from_endpoints(node.endpoints_file) as client:
-        key = client.create_key().key_metadata.key_id
-        blob = client.encrypt(key_id=key, plaintext=PLAINTEXT).ciphertext_blob
-    return {
-        "Encrypt": EncryptRequest(key_id=key, plaintext=PLAINTEXT),
-        "Decrypt": DecryptRequest(ciphertext_blob=blob),
-        "GenerateDataKey": GenerateDataKeyRequest(key_id=key, key_spec="AES_256"),
-    }[operation]
+async def new_key(node: Region) -> str:
+    async with KeyClient.from_endpoints(node.endpoints_file) as client:
+        return (await client.create_key()).key_metadata.key_id
 
 
-class ClosedLoop:
-    """Kept connections to one node, each with one request in flight during a round."""
+async def calls_a_second(call: Callable[[], Awaitable[object]], count: int) -> float:
+    left = iter(range(count))
 
-    def __init__(self, node: Region, operation: str, api: str, connections: int, stack: ExitStack) -> None:
-        request, endpoints = request_with_new_key(node, operation), node.endpoints()
-        address, self._pid = node.first_node()[api].removeprefix("http://"), node.first_node()["pid"]
-        secrets = endpoints["access_key_id"], endpoints["secret_access_key"]
-        if api == "aws":
-            unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets))
-            count, sockets = count_http_responses, [connect(address, tls=False) for _ in range(connections)]
-        else:
-            unit = native_frame(operation, request)
-            count, sockets = count_frame_replies, [logged_in(address, *secrets) for _ in range(connections)]
-        self.requests = repeat(unit)
-        self._connections = [Connection(stack.enter_context(one), count) for one in sockets]
-        self._selector = stack.enter_context(selectors.DefaultSelector())
-        for connection in self._connections:
-            self._selector.register(connection.socket, selectors.EVENT_READ, connection)
+    async def caller() -> None:
+        for _ in left:
+            await call()
 
-    def a_round(self) -> tuple[float, float]:
-        """Returns the seconds that `CALLS_A_ROUND` calls take, and the node's CPU time for them."""
-        began, used = time.perf_counter(), processor_seconds(self._pid)
-        for connection in self._connections:
-            connection.send(next(self.requests))
-        unsent, unanswered = CALLS_A_ROUND - len(self._connections), CALLS_A_ROUND
-        while unanswered:
-            ready = self._selector.select(timeout=10)
-            assert ready, "the node doesn't respond"
-            for key, _ in ready:
-                if key.data.receive():
-                    unanswered -= 1
-                    if unsent:
-                        unsent -= 1
-                        key.data.send(next(self.requests))
-        return time.perf_counter() - began, processor_seconds(self._pid) - used
+    began = time.monotonic()
+    async with trio.open_nursery() as nursery:
+        for _ in range(CALLERS):
+            nursery.start_soon(caller)
+    return count / (time.monotonic() - began)
 
 
-def a_block(earlier: ClosedLoop, today: ClosedLoop, rounds: int) -> tuple[float, ...]:
-    """Returns the logarithms of today's total time and CPU time over the earlier commit's."""
-    taken: dict[ClosedLoop, list[tuple[float, float]]] = {earlier: [], today: []}
-    for number in range(rounds):
-        for load in (earlier, today) if number % 2 else (today, earlier):
-            taken[load].append(load.a_round())
-    before, now = (map(sum, zip(*rounds, strict=True)) for rounds in taken.values())
-    return tuple(math.log(new / old) for old, new in zip(before, now, strict=True))
-
-
-class Ratios(NamedTuple):
-    rate: float
-    error: float
-    cpu_time: float
-
-    def __str__(self) -> str:
-        return f"{self.rate:.3f} ± {self.error:.3f} of the rate, {self.cpu_time:.3f} of the CPU time"
-
-
-def compare(earlier: ClosedLoop, today: ClosedLoop, *, rounds: int) -> Ratios:
-    times, cpu_times = zip(*(a_block(earlier, today, rounds // BLOCKS) for _ in range(BLOCKS)), strict=True)
-    rate = math.exp(-mean(times))
-    return Ratios(rate, rate * STUDENT_T * stdev(times) / math.sqrt(BLOCKS), math.exp(mean(cpu_times)))
+async def a_round(client: KeyClient, keys: Iterator[str], pid: int) -> tuple[float, float]:
+    """Returns the Encrypt calls per second, and the node's CPU time per call."""
+    used = processor_seconds(pid)
+    rate = await calls_a_second(lambda: client.encrypt(key_id=next(keys), plaintext=PLAINTEXT), CALLS_A_ROUND)
+    return rate, (processor_seconds(pid) - used) / CALLS_A_ROUND
