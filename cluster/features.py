@@ -546,6 +546,11 @@ REQUIRED_SESSION_TERMS: Final = Feature(
     summary="A session with policies or tags can't be used if their row is missing.",
     details="an access key's row ends with whether the session has that row",
 )
+REQUIRED_ARCHIVE_ROW: Final = Feature(
+    since=5,
+    summary="A node that lacks the archive's row doesn't take the region for one without an archive.",
+    details="the region's row ends with whether there is an archive",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -3,6 +3,7 @@
 from typing import Any, ClassVar, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -16,6 +17,7 @@ from keycluster.cluster.schema.declaration import (
 )
 from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import ClusterTime, KeyId, LogIndex, RunningTime
 
 _INDEX_BYTES: Final = 8
@@ -73,7 +75,11 @@ class ArchiveRecord(Record, frozen=True):
 
 
 def load_archive(state: StateReader) -> ArchiveRecord | None:
-    return load(state, Table.ARCHIVE, ONLY_ROW, ArchiveRecord)
+    archive = load(state, Table.ARCHIVE, ONLY_ROW, ArchiveRecord)
+    if archive is None and (region := load_region(state)) is not None:
+        # If damage hid the row, the node would encrypt with material that isn't archived yet (security.md, 5).
+        require(not region.has_archive, """the archive's row is missing: see "Damaged store" in the runbook""")
+    return archive
 
 
 def unarchived_row(index: LogIndex, key_id: KeyId) -> bytes:

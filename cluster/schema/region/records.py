@@ -26,6 +26,7 @@ class RegionRecord(Record, frozen=True):
     from_archive: Annotated[bool, Since(4)] = False  # Whether the last restore was from an archive.
     resumed_at: Annotated[ClusterTime, Since(4)] = ClusterTime(0)
     """The time at which an operator last confirmed a restore, or a link that was held."""
+    has_archive: Annotated[bool, Since(5)] = False  # Whether the archive's row exists. Always false before version 5.
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.limits import DAY
@@ -54,6 +55,7 @@ def configure_archive(transition: Transition, body: ConfigureArchive) -> None:
     if archive == before:
         raise ConflictException(OUTDATED)
     _store(transition, archive)
+    _note_in_region(transition, has_archive=True)
 
 
 def record_snapshot(transition: Transition, body: RecordArchivedSnapshot) -> None:
@@ -86,6 +88,7 @@ def release_key_material(transition: Transition, body: ReleaseKeyMaterial) -> ad
 def stop_archive(transition: Transition, body: StopArchive) -> admin.StopArchiveResponse:
     _existing(transition)
     transition.state.delete(Table.ARCHIVE, ONLY_ROW)
+    _note_in_region(transition, has_archive=False)
     return admin.StopArchiveResponse()
 
 
@@ -133,6 +136,11 @@ def _existing(transition: Transition) -> ArchiveRecord:
     if archive is None:
         raise NotFoundException("The region has no archive")
     return archive
+
+
+def _note_in_region(transition: Transition, *, has_archive: bool) -> None:
+    if transition.version >= features.REQUIRED_ARCHIVE_ROW.since:
+        store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, has_archive=has_archive))
 
 
 def _store(transition: Transition, archive: ArchiveRecord) -> None:

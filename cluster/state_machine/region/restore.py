@@ -67,7 +67,8 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
         _backdate_identities(state, ClusterTime(transition.now - 1))
     store_first(state, transition.now, body.member, body.access_key)
     region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
-    store(state, Table.REGION, ONLY_ROW, replace(region, backup_time=body.backup_time, from_archive=body.from_archive))
+    region = replace(region, backup_time=body.backup_time, from_archive=body.from_archive, has_archive=False)
+    store(state, Table.REGION, ONLY_ROW, region)
     store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
     change_rotation(state, generation_due=True)  # The old machines still have the domain key, and may be anywhere.
 

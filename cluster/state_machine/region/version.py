@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from keycluster.cluster import features
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
@@ -39,6 +40,8 @@ def raise_version(state: StateWriter, version: int) -> None:
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
     if region.version < features.REGION_ID.since <= version:
         region = replace(region, region_id=_new_region_id(state, region))
+    if version >= features.REQUIRED_ARCHIVE_ROW.since:
+        region = replace(region, has_archive=load_archive(state) is not None)
     store(state, Table.REGION, ONLY_ROW, replace(region, version=version, uses_since=uses_since))
     if region.version < features.HYBRID_WRAPS.since:
         delete_rows(state, Table.WRAPS)

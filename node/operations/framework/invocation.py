@@ -8,6 +8,7 @@ closed. Writes get an invocation too, but `apply` makes their checks.
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference, resolve
 from keycluster.cluster.authorisation.resources import is_role
@@ -165,7 +166,10 @@ class Invocation:
         self.clearances += 1
 
     def _check_released(self, key: CachedKey) -> None:
-        archive = load_archive(self.node.view)
+        # The region's row is cached, whereas proving the archive's row absent would slow down each key's first use.
+        region = self.node.region_record
+        may_have_archive = region.has_archive or region.version < features.REQUIRED_ARCHIVE_ROW.since
+        archive = load_archive(self.node.view) if may_have_archive else None
         if archive is None or (key.record.backing_keys and not archive.withholds(key.record.current.index)):
             key.is_released = True
         elif self.operation.name not in WITHOUT_LASTING_RESULT:

@@ -2,11 +2,17 @@
 
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.versions import KNOWN, Versions
+from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.region import RegionShape
 from tests.support.node.archive_scene import assert_refused, play, soon
@@ -119,3 +125,20 @@ def test_keys_in_use_stay_usable_when_strict_mode_begins_during_an_outage():
         await scene.material_in_use(key_id)
 
     play(body, shape=ALONE)
+
+
+@pytest.mark.parametrize("release", [THIS_RELEASE, replace(THIS_RELEASE, versions=Versions(1, 4))], ids=["new", "old"])
+def test_neither_an_upgrade_nor_a_hidden_row_ends_strict_mode(release):
+    async def body(scene):
+        [node] = scene.region.up()
+        node.release = THIS_RELEASE
+        await scene.restart(node)
+        await soon(lambda: scene.region.version() == KNOWN.newest)
+        scene.store.outage = Outage.HANGS
+        await assert_refused(scene.client.encrypt(key_id=await scene.create_key(), plaintext=b"x"), "archive")
+        view = scene.region.view()
+        damaged = SimpleNamespace(get=lambda table, key: None if table == Table.ARCHIVE else view.get(table, key))
+        with pytest.raises(InvariantBroken, match="Damaged store"):
+            load_archive(damaged)
+
+    play(body, strict=True, shape=ALONE, release=release)
