@@ -354,7 +354,7 @@ def test_a_broken_invariant_in_a_request_stops_only_a_damaged_node(monkeypatch, 
 
     async def body(scene):
         if is_damaged:
-            monkeypatch.setattr(member(scene.first).stores.state, "verify", find_damage)
+            monkeypatch.setattr(member(scene.first).stores.state, "verification", find_damage)
         for node in scene.nodes:
             refusal = node.running.request_server.dispatch.refusal("ListAliases", InvariantBroken("no such alias"))
             assert refusal.code == "KMSInternalException"
