@@ -1,4 +1,7 @@
-"""Rolling upgrades from each released version to the current code: no call fails, and all replicas stay identical."""
+"""Rolling upgrades from each released version to the current code: no call fails, and all replicas stay identical.
+
+At the small size the tests share the releases among them, so that each release is upgraded at least once.
+"""
 
 import gzip
 import json
@@ -9,6 +12,7 @@ import pytest
 import trio
 
 from keycluster.cluster.versions import FIXES, KNOWN
+from tests.support.full import FULL
 from tests.support.node.identity.seals import key_file_seal
 from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
@@ -18,6 +22,7 @@ VERSIONS = {Release.FIRST: 1, Release.SECOND: 2, Release.THIRD: 3, Release.FOURT
 LAST_RELEASE = max(VERSIONS, key=VERSIONS.get)
 OF_OLDER_VERSIONS = [release for release, version in VERSIONS.items() if version < KNOWN.newest]
 """The releases from which an upgrade raises the region version."""
+WITH_TRAILS = [release for release in VERSIONS if release is not Release.FIRST]
 INSTALLED_S_MAX = 600  # Whichever test comes first installs the released version.
 
 
@@ -69,7 +74,7 @@ async def test_rolling_upgrade_from_the_last_release(region: UpgradeRegion) -> N
     region.stop(*NODES)
 
 
-@pytest.mark.parametrize("released", VERSIONS)
+@pytest.mark.parametrize("released", VERSIONS if FULL else [Release.FIRST, LAST_RELEASE])
 @pytest.mark.timeout(INSTALLED_S_MAX + 400)
 @pytest.mark.nightly
 async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> None:
@@ -95,7 +100,7 @@ async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> 
     region.stop(*NODES)
 
 
-@pytest.mark.parametrize("released", OF_OLDER_VERSIONS)
+@pytest.mark.parametrize("released", OF_OLDER_VERSIONS if FULL else OF_OLDER_VERSIONS[-1:])
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
 @pytest.mark.nightly
 async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion, released: Release) -> None:
@@ -143,7 +148,7 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
     region.stop(*region.runs)
 
 
-@pytest.mark.parametrize("released", [release for release in VERSIONS if release is not Release.FIRST])
+@pytest.mark.parametrize("released", WITH_TRAILS if FULL else WITH_TRAILS[:-1])
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
 @pytest.mark.nightly
 async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion, released: Release) -> None:
