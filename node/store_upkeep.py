@@ -60,7 +60,7 @@ class StoreUpkeep:
         self._began_at: int = self._clock.now()
         self._without_space: set[Path] = set()
         self.verified_at = self._clock.wall()
-        """The start of the last verification that all stores passed."""
+        """The start of the last verification that read all stores from the disk, and passed."""
 
     @property
     def verification_age_s(self) -> float:
@@ -86,23 +86,27 @@ class StoreUpkeep:
     async def verify(self) -> None:
         """Verifies all stores, in a quarter of the event loop's time (`pacing.py`). Raises `StoreDamaged`."""
         began_at, began = self._clock.wall(), trio.current_time()
+        reads_disk = True
         for store in self._stores:
-            await self._evict(store.database.path)
+            reads_disk &= await self._evict(store.database.path)
             with closing(store.verification()) as steps:
                 # This step reads the whole file, so the later ones don't make the event loop wait for the disk.
                 await self._disk.run(partial(next, steps, None))
                 await _run_paced(steps, store.database)
-        self.verified_at = began_at
-        log.info("stores verified", seconds=round(trio.current_time() - began, 2))
+        if reads_disk:
+            self.verified_at = began_at
+            log.info("stores verified", seconds=round(trio.current_time() - began, 2))
 
-    async def _evict(self, path: Path) -> None:
-        """Drops the file from the kernel's cache, whose intact copy would hide damage until the next reboot."""
+    async def _evict(self, path: Path) -> bool:
+        """Drops the file from the kernel's cache, whose intact copy would hide damage. Returns whether it could."""
         try:
             with trio.fail_after(EVICTION_S_MAX):
                 await self._helpers.run_apart(page_cache.__name__, os.fsencode(path))
         except (HelperFailed, trio.TooSlowError) as error:
             reason = str(error) or "timeout"
             log.warning("the verification may read the kernel's cache, not the disk", path=str(path), reason=reason)
+            return False
+        return True
 
     async def needs_rewrite(self, database: Database, mark: int) -> bool:
         """Whether the file lacks the mark of a rewrite (`Database.rewrite`), and the disk has space for one."""

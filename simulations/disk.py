@@ -176,6 +176,9 @@ class CrashDisk:
         file = self._existing(path)
         return 0 if file is None else len(file.content)
 
+    def evict(self, path: Path) -> None:
+        """Does nothing, because no cache hides simulated damage."""
+
     def free(self, folder: Path) -> int:
         return ROOMY_BYTES if self.bytes_max is None else max(0, self.bytes_max - self.bytes_used())
 
@@ -502,6 +505,9 @@ class MountedDisk:
 
     def size(self, path: Path) -> int:
         return self._live.size(path)
+
+    def evict(self, path: Path) -> None:
+        self._live.evict(path)
 
     def free(self, folder: Path) -> int:
         return self._live.free(folder)

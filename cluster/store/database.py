@@ -4,8 +4,9 @@ There are two kinds of connection. The *writer* is used by one worker thread at 
 commits and never wait for the writer. With a single shared connection, a read on the event loop would see uncommitted
 rows and wait for the sync.
 
-Opening a database takes three precautions:
+Opening a database takes four precautions:
 
+- The file is dropped from the kernel's cache, so that the verification at start-up reads the disk.
 - The WAL is scanned for damage before SQLite reads it (`wal.py`).
 - The schema must be exactly ours: a trigger planted in the file would run inside our writes.
 - The WAL is emptied, so that frames of a torn commit never follow newer ones.
@@ -105,6 +106,7 @@ class Database:
             try:
                 if disk.size(_unfinished(path)):  # A crash has interrupted a rewrite.
                     remove_database(disk, _unfinished(path))
+                disk.evict(path)
                 scan_wal(disk, path.with_name(path.name + "-wal"))
                 database = cls(disk, path, unlock, wal_pages_large or WAL_PAGES_LARGE)
             except BaseException:

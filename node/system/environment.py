@@ -44,6 +44,7 @@ from keycluster.cluster.environment import (
     bucket_variables,
 )
 from keycluster.cluster.types import Instant, WallTime
+from keycluster.node.system import page_cache
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
 
@@ -300,6 +301,9 @@ class RealDisk:
             return path.stat().st_size
         except FileNotFoundError:
             return 0
+
+    def evict(self, path: Path) -> None:
+        page_cache.evict(os.fsencode(path))
 
     def free(self, folder: Path) -> int:
         return shutil.disk_usage(folder).free

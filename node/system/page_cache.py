@@ -1,19 +1,23 @@
-"""A helper process that drops a file from the kernel's page cache, so that the next reads come from the disk.
+"""Drops a file from the kernel's page cache, so that the next reads come from the disk.
 
-The node can't do that itself: closing any descriptor of a file releases all of the process's POSIX locks on it,
-including SQLite's.
+For an open database, the node runs this module as a helper process: closing any descriptor of a file releases all of
+the process's POSIX locks on it, including SQLite's.
 """
 
 import os
 import sys
 
 
-def answer(path: bytes) -> bytes:
+def evict(path: bytes) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
     finally:
         os.close(descriptor)
+
+
+def answer(path: bytes) -> bytes:
+    evict(path)
     return b""
 
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
+from keycluster.cluster.environment import HelperFailed
 from keycluster.cluster.store.database import REWRITE_LEAVES_BYTES
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import SECOND
@@ -159,3 +160,20 @@ async def test_the_verification_of_an_hsm_store_finds_lost_and_altered_rows(tmp_
         with capture_logs() as logs, pytest.raises(StoreDamaged, match=message):
             await StoreUpkeep("a", [store], environment).verify()
         assert logs == []  # The real helper has dropped the kernel's cache.
+
+
+async def test_only_a_verification_that_reads_the_disk_is_reported(tmp_path, monkeypatch):
+    async def fail(*_):
+        raise HelperFailed("no more processes")
+
+    environment, evicted = real_environment(), []
+    monkeypatch.setattr(type(environment.disk), "evict", lambda _, path: evicted.append(path))
+    monkeypatch.setattr(type(environment.helpers), "run_apart", fail)
+    with closing(
+        RecordStore.open(tmp_path, key=bytes(32), disk=environment.disk, entropy=environment.entropy)
+    ) as store:
+        assert evicted == [store.database.path]
+        upkeep = StoreUpkeep("a", [store], environment)
+        at_start = upkeep.verified_at
+        await upkeep.verify()
+        assert upkeep.verified_at == at_start

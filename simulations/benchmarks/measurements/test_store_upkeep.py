@@ -30,6 +30,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 KEYS = int(os.environ.get("KEYCLUSTER_KEYS", "100000"))
 WAIT_S_MAX = 600
+SETTLE_S = 45  # Nodes that have just joined are still busy, which would raise the idle p99.
 
 
 @pytest.fixture
@@ -192,6 +193,7 @@ async def test_the_cost_of_detecting_damage(regions):
         token = today.token(Release.TODAYS, name)
         today.configure(name)
         await today.join(name, Release.TODAYS, token)
+    await trio.sleep(SETTLE_S)
     slowdown = await verification_slowdown(today)
     await rewrite_under_load(today, keys[0])
     assert cached.rate >= 0.95
