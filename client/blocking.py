@@ -1,33 +1,37 @@
-"""Runs a `KeyClient` on an event loop in a background thread, for `SyncKeyClient`.
+"""Makes blocking calls of a `KeyClient` that runs in a background thread, for `SyncKeyClient`.
 
-Each process starts its own thread with its first call. A forked child never touches its parent's thread or connections.
+The async client enforces timeouts and retries. The caller doesn't rely on that thread, though:
+
+- Each process starts its own thread with its first call, and never touches one that it has inherited.
+- A call fails if the thread has ended, as it does when the interpreter exits.
+- A call has its own deadline, in case something blocks the thread, such as a log handler or a credential provider.
 """
 
 import asyncio
-import contextvars
 import queue
-import selectors
-import threading
+import sys
 import weakref
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from functools import partial
 from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar
 
-from keycluster.client import system
+from keycluster.client import system, threads
 from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
 from keycluster.client.envelope.results import Progress
-from keycluster.client.errors import ClientClosed
+from keycluster.client.errors import ClientClosed, DeadlineExceeded, WrongEventLoop
 from keycluster.client.key_client import KeyClient
+from keycluster.client.loop_thread import LoopThread
 from keycluster.client.pagination import blocking_pages
+from keycluster.cluster.dialling.clock import monotonic
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-WAKE_SECONDS: Final = 0.2
-"""How often a waiting thread wakes up. On Windows, Ctrl-C doesn't interrupt a wait."""
-_CLOSED: Final = "the client is closed"
+WAKE_SECONDS: Final = 0.1
+"""How often a waiting caller checks the thread and its deadline. Also, on Windows Ctrl-C doesn't interrupt a wait."""
+GRACE_SECONDS: Final = 0.4
+"""The time after a timeout in which the async client can still report it, with the cause."""
 
 
 class BlockingCall:
@@ -37,10 +41,13 @@ class BlockingCall:
     is visible to them, Ctrl-C interrupts a blocked read, and no file is used after the method has returned.
     """
 
+    _thread: LoopThread
+
     def __init__(self) -> None:
-        self.task: asyncio.Task[Any] | None = None
-        """The task that executes this call. Access it only on the event loop."""
-        self._inbox: queue.SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = queue.SimpleQueue()
+        self._inbox: threads.Inbox[Callable[[], object] | tuple[Any, Exception | None]] = threads.new_inbox()
+        """Work for the calling thread, and finally the result or the error."""
+        self._task: asyncio.Task[None] | None = None
+        self._is_abandoned = False
 
     def source(self, file: Source) -> AsyncSource:
         return _ForwardedFile(self, file.read)
@@ -51,43 +58,95 @@ class BlockingCall:
     def progress(self, callback: Progress | None) -> Progress | None:
         return None if callback is None else lambda count: self._inbox.put(lambda: callback(count))
 
+    def run(
+        self, thread: LoopThread, function: Callable[[KeyClient], Awaitable[R]], seconds: float, *, is_one_request: bool
+    ) -> R:
+        """Blocks until `function` is done. If the wait fails or is interrupted, for example by Ctrl-C, cancels it.
+
+        `seconds` limits one request. For other calls, it limits the time for which the thread is unresponsive.
+        """
+        self._thread = thread
+        try:
+            thread.post(partial(self._start, function))
+            outcome = self._wait(max(0.0, seconds) + GRACE_SECONDS, is_one_request)
+        except BaseException:
+            self._is_abandoned = True
+            thread.post(self._cancel)
+            raise
+        result: R
+        result, error = outcome
+        if error is not None:
+            raise error
+        return result
+
+    def _wait(self, seconds: float, is_one_request: bool) -> tuple[Any, Exception | None]:
+        deadline, failure = monotonic() + seconds, None
+        while True:
+            try:
+                item = self._inbox.get(timeout=0 if failure else WAKE_SECONDS)
+            except queue.Empty:
+                pass
+            else:
+                if isinstance(item, tuple):
+                    return item
+                item()
+                deadline, failure = monotonic() + seconds, None
+                continue
+            if failure:  # Only after another look, because the result may have arrived just before the checks below.
+                raise failure from self._thread.failure
+            if not self._thread.is_alive:
+                failure = self._ended()
+            elif monotonic() >= deadline:
+                failure = DeadlineExceeded(
+                    "no result within the timeout, because the client's background thread is blocked or gets no CPU "
+                    "time; a write may have taken effect"
+                )
+            elif not is_one_request:
+                self._thread.post(partial(self._inbox.put, _sign_of_life))
+
+    def _ended(self) -> Exception:
+        if self._thread.failure is not None:
+            return ClientClosed(f"the client's background thread has failed: {self._thread.failure!r}")
+        return ClientClosed("the client was closed, or the process was forked, during the call")
+
+    # On the event loop.
+
+    def _start(self, function: Callable[[KeyClient], Awaitable[Any]]) -> None:
+        self._task = self._thread.spawn(self._execute(function))
+
+    async def _execute(self, function: Callable[[KeyClient], Awaitable[Any]]) -> None:
+        if self._is_abandoned:  # A write that is sent after its caller has given up could undo a newer one.
+            return
+        try:
+            result = await function(self._thread.client)
+        except Exception as error:  # noqa: BLE001  # The caller raises it.
+            self._inbox.put((None, error))
+        except asyncio.CancelledError:
+            self._inbox.put((None, self._ended()))
+        else:
+            self._inbox.put((result, None))
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
     async def in_calling_thread(self, work: Callable[[], R]) -> R:
         """Runs `work` in the thread that called the blocking method, and returns its result.
 
         If `work` raises, the blocking method raises that exception and this call is cancelled.
         """
-        loop = asyncio.get_running_loop()
-        result: asyncio.Future[R] = loop.create_future()
+        result: asyncio.Future[R] = asyncio.get_running_loop().create_future()
 
         def deliver(value: R) -> None:
             if not result.done():
                 result.set_result(value)
 
-        self._inbox.put(lambda: _call_soon(loop, deliver, work()))
+        self._inbox.put(lambda: self._thread.post(partial(deliver, work())))
         return await result
 
-    def finish(self, task: "asyncio.Task[Any]") -> None:
-        if not task.cancelled():
-            task.exception()  # Otherwise asyncio logs it if the caller was interrupted.
-        self._inbox.put(task)
 
-    def cancel(self) -> None:
-        if self.task is not None:
-            self.task.cancel()
-
-    def wait(self) -> Any:
-        """Blocks until the call's task is done, and returns its result."""
-        while True:
-            try:
-                item = self._inbox.get(timeout=WAKE_SECONDS)
-            except queue.Empty:
-                continue
-            if not isinstance(item, asyncio.Task):
-                item()
-            elif item.cancelled():
-                raise ClientClosed("the client was closed during the call")
-            else:
-                return item.result()
+def _sign_of_life() -> None:
+    """Does nothing. Its arrival in an inbox shows that the event loop runs, and so enforces the requests' timeouts."""
 
 
 class _ForwardedFile:
@@ -103,130 +162,72 @@ class _ForwardedFile:
     write = read
 
 
-def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *arguments: object) -> None:
-    # A new context, because the caller's may tell anyio that it runs on trio.
-    with suppress(RuntimeError):  # The loop is closed, and has finished all calls.
-        loop.call_soon_threadsafe(callback, *arguments, context=contextvars.Context())
-
-
-class _LoopThread:
-    """A daemon thread with an event loop, on which one `KeyClient` is open."""
-
-    def __init__(self, client: KeyClient) -> None:
-        self.client = client
-        # Not epoll or kqueue: their state is in the kernel, where a forked child could change or close it.
-        self._loop = asyncio.SelectorEventLoop(getattr(selectors, "PollSelector", selectors.SelectSelector)())
-        self._opened, self._stopping = asyncio.Event(), asyncio.Event()
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._thread = threading.Thread(target=self._main, name="keycluster client", daemon=True)
-        self._thread.start()
-
-    def submit(self, function: Callable[[KeyClient], Awaitable[Any]], call: BlockingCall) -> None:
-        """Starts a call. Must not be used after `stop`."""
-
-        async def run() -> Any:
-            await self._opened.wait()
-            return await function(self.client)
-
-        def start() -> None:
-            call.task = task = self._loop.create_task(run())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-            task.add_done_callback(call.finish)
-
-        _call_soon(self._loop, start)
-
-    def cancel(self, call: BlockingCall) -> None:
-        _call_soon(self._loop, call.cancel)
-
-    def stop(self) -> None:
-        _call_soon(self._loop, self._stopping.set)
-
-    def join(self) -> None:
-        self._thread.join()
-
-    def _main(self) -> None:
-        try:
-            self._loop.run_until_complete(self._serve())
-        finally:
-            self._loop.close()
-
-    async def _serve(self) -> None:
-        await self.client._open(connect=False)  # Each call connects within its own timeout.
-        self._opened.set()
-        await self._stopping.wait()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self.client.aclose()
-
-
 class BlockingRunner:
     """Runs calls from any thread on this process's `KeyClient`. Closes it when garbage-collected."""
 
-    def __init__(self, new_client: Callable[[], KeyClient]) -> None:
+    def __init__(self, new_client: Callable[[], KeyClient], timeout: float) -> None:
         self._new_client = new_client
-        self._lock = threading.RLock()  # Reentrant, because a signal handler may close the client.
-        self._thread: _LoopThread | None = None
-        self._finalizer: weakref.finalize[[], BlockingRunner] | None = None
+        self._timeout = timeout
+        self._threads: dict[Hashable, LoopThread] = {}
         self._is_closed = False
-        _runners.add(self)
+        # Not at exit: the application's own exit handlers may still make calls.
+        weakref.finalize(self, _stop_all, self._threads).atexit = False
 
-    def run(self, function: Callable[[KeyClient], Awaitable[R]], call: BlockingCall | None = None) -> R:
-        """Blocks until `function` is done. If the wait is interrupted, for example by Ctrl-C, cancels it."""
-        call = call or BlockingCall()
-        thread = None
-        try:
-            with self._lock:  # So that no call is queued behind `stop`.
-                if self._is_closed:
-                    raise ClientClosed(_CLOSED)  # noqa: TRY301
-                thread = self._thread or self._start()
-                thread.submit(function, call)
-            result: R = call.wait()
-        except BaseException:
-            if thread is not None:
-                thread.cancel(call)
-            raise
-        return result
+    def request(self, function: Callable[[KeyClient], Awaitable[R]], timeout: float | None) -> R:
+        """Runs one operation, within `timeout` or else the client's."""
+        thread = self.thread()
+        return BlockingCall().run(thread, function, self._timeout if timeout is None else timeout, is_one_request=True)
 
-    def _start(self) -> _LoopThread:
-        self._thread = _LoopThread(self._new_client())
-        self._finalizer = weakref.finalize(self, self._thread.stop)
-        self._finalizer.atexit = False  # The application's own exit handlers may still make calls.
-        return self._thread
+    def run(
+        self,
+        function: Callable[[KeyClient], Awaitable[R]],
+        call: BlockingCall | None = None,
+        thread: LoopThread | None = None,
+    ) -> R:
+        """Runs a function that makes any number of requests, each with its own timeout."""
+        thread = thread or self.thread()
+        return (call or BlockingCall()).run(thread, function, self._timeout, is_one_request=False)
+
+    def thread(self) -> LoopThread:
+        """Returns this process's thread, and starts it if necessary. Raises `ClientClosed` or `WrongEventLoop`."""
+        if sys.is_finalizing():
+            raise ClientClosed(
+                "the interpreter is exiting, and runs no threads: make last calls in an `atexit` handler"
+            )
+        if self._is_closed:
+            raise ClientClosed("the client is closed")
+        # A thread from before gevent's patching would never yield to the greenlets that it starts afterwards.
+        key = system.process_identity(), threads.is_patched()
+        thread = self._threads.get(key) or self._start(key)
+        if thread.is_current:
+            raise WrongEventLoop("a SyncKeyClient can't be called from its own thread, as by a log handler")
+        return thread
+
+    def _start(self, key: Hashable) -> LoopThread:
+        # If the thread fails, for example for a lack of file descriptors, the next call starts another.
+        new = LoopThread(self._new_client(), on_end=partial(self._threads.pop, key, None))
+        thread = self._threads.setdefault(key, new)  # Atomic, so of several first calls only one starts a thread.
+        if thread is new:
+            new.start()
+            if self._is_closed:  # `close` may have missed it.
+                new.stop()
+        return thread
 
     def close(self) -> None:
-        with self._lock:
-            self._is_closed = True
-            thread = self._thread
-        if thread is not None:
-            thread.stop()
+        self._is_closed = True
+        for thread in _stop_all(self._threads):
             thread.join()
-
-    def reset_after_fork(self) -> None:
-        self._lock = threading.RLock()  # Another thread of the parent may have held it.
-        if self._finalizer is not None:
-            self._finalizer.detach()
-        if self._thread is not None:
-            self._thread.client._forget_data_keys()
-            _inherited.append(self._thread)
-        self._thread = self._finalizer = None
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a SyncKeyClient can't be pickled: create one in each process that isn't forked")
 
 
-_runners: Final["weakref.WeakSet[BlockingRunner]"] = weakref.WeakSet()
-_inherited: Final[list[_LoopThread]] = []
-"""Event loops inherited through a fork. They are kept alive: their finalizers would use the parent's connections."""
-
-
-def _reset_after_fork() -> None:
-    for runner in list(_runners):
-        runner.reset_after_fork()
-
-
-system.after_fork(_reset_after_fork)
+def _stop_all(started: dict[Hashable, LoopThread]) -> list[LoopThread]:
+    stopping = list(started.values())
+    started.clear()
+    for thread in stopping:
+        thread.stop()
+    return stopping
 
 
 class BlockingMethods(Generic[T]):
@@ -240,5 +241,5 @@ class BlockingMethods(Generic[T]):
         """Like `KeyClient.paginate`, blocking: `for page in client.paginate(client.list_keys)`."""
         return blocking_pages(partial(method, *args, **kwargs))
 
-    def _run(self, function: Callable[[T], Awaitable[R]], call: BlockingCall | None = None) -> R:
-        return self._runner.run(lambda client: function(self._select(client)), call)
+    def _run(self, function: Callable[[T], Awaitable[R]], timeout: float | None) -> R:
+        return self._runner.request(lambda client: function(self._select(client)), timeout)

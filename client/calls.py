@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 import msgspec
 
@@ -62,11 +62,28 @@ class ServiceCalls(Calls):
         return self._client._call(operation, request, timeout)
 
 
-def binary(name: str, given: T) -> T:
-    """Returns an argument that must be bytes. Raises TypeError for a string, without quoting it."""
+def to_bytes(name: str, given: Any) -> bytes:
+    """Copies the bytes of any buffer, in C order. Raises TypeError, without quoting the value.
+
+    Call it on entry: `len` and slices of a buffer count its rows or elements, and the caller may change it later.
+    """
+    if type(given) is bytes:
+        return given
     if isinstance(given, str):
         raise TypeError(f"{name} must be bytes, not str: encode the text, or decode it if it is Base64")
-    return given
+    try:
+        view = memoryview(given)
+    except (TypeError, ValueError):
+        raise TypeError(f"{name} must be bytes, not {type(given).__name__}") from None
+    with view:
+        if "O" in "".join(view.format.split(":")[::2]):  # A structure's field names stand between colons.
+            raise TypeError(f"{name} is an array of Python objects, whose buffer has only their addresses")
+        return view.tobytes()
+
+
+def binary(name: str, given: T) -> T | bytes:
+    """Like `to_bytes`, for an argument that may be None."""
+    return given if given is None or type(given) is bytes else to_bytes(name, given)
 
 
 def members(given: Sequence[T] | None) -> tuple[T, ...] | None:

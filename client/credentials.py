@@ -19,11 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
-from keycluster.client.system import machine_seconds
+from keycluster.client.threads import start_beside_application
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.text import read_text
 
 if TYPE_CHECKING:
+    from keycluster.client.endpoints import NodeAddress
     from keycluster.client.sts import StsOperations
     from keycluster.cluster.wire import sts as wire
 
@@ -61,7 +62,7 @@ class Credentials:
         """Returns this access key, which a client uses until the provider has another."""
         renewed = type(self)(self.access_key_id, self.secret_access_key)
         # Not a field: `dataclasses.replace` must drop it, or an explicit access key would give way to the provider's.
-        vars(renewed)["_following"] = Following(provider, provider._as_first_read(), machine_seconds())
+        vars(renewed)["_following"] = Following(provider, provider._as_first_read())
         return renewed
 
     @property
@@ -120,10 +121,9 @@ class Following:
     provider: CredentialProvider
     source: Source | None
     """The last content that worked."""
-    checked_at: float
-    """The time of the last read, on the machine's clock."""
-    waited_seconds: float = 0.0
-    """The time for which clients have waited for the next read, and were closed before it ended."""
+    file: Path | None = None
+    """The file from which `read_endpoints` has taken `first_nodes`."""
+    first_nodes: "tuple[NodeAddress, ...]" = ()
 
 
 async def reloaded(source: Source) -> Source:
@@ -287,7 +287,7 @@ async def in_thread(work: Callable[[], T]) -> T:
 
     if sum(thread.name == _THREAD_NAME for thread in threading.enumerate()) >= THREADS_MAX:
         raise CredentialsUnavailable(f"{THREADS_MAX} earlier reads of credentials are still waiting")
-    threading.Thread(target=copy_context().run, args=(run,), name=_THREAD_NAME, daemon=True).start()
+    start_beside_application(threading.Thread(target=copy_context().run, args=(run,), name=_THREAD_NAME, daemon=True))
     while not result.done():  # noqa: ASYNC110
         await anyio.sleep(backoff.take())
     return result.result()

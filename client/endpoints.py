@@ -1,8 +1,10 @@
 """A region's addresses and credentials, and the endpoints file in which `dev` and `init` store them."""
 
+import logging
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -77,6 +79,9 @@ class _EndpointsFile(msgspec.Struct):
 
 
 _FILES: Final = msgspec.json.Decoder(_EndpointsFile)
+_NAMES: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_KNOWN_NAMES: Final = (*_EndpointsFile.__struct_fields__, "account", "session_token", "expires", "hsm")
+"""Commands write the last four for other programs."""
 
 
 class EndpointsFile(CredentialProvider):
@@ -154,14 +159,26 @@ def read_endpoints(
     endpoints file, doesn't contain the region, or has no credentials.
     """
     file, content = _read(path)
-    try:
-        name, found = _choose(content.regions, region)
-        nodes = tuple(NodeAddress(NodeId(node.id), node.az, *split_address(node.native)) for node in found.nodes)
-    except ValueError as error:
-        raise ValueError(f"{file}: {error}") from None
+    name, nodes = _nodes(file, content, region)
     beside = file.parent / content.ca_file
     ca_file = str(beside) if beside.is_file() else content.ca_file
-    return Endpoints(name, nodes, _choose_credentials(file, content, credentials), ca_file)
+    chosen = _choose_credentials(file, content, credentials)
+    if chosen is not credentials and chosen._following is not None and file.is_file():
+        chosen._following.file, chosen._following.first_nodes = file.absolute(), nodes
+    return Endpoints(name, nodes, chosen, ca_file)
+
+
+def read_nodes(file: Path, region: str) -> tuple[NodeAddress, ...]:
+    """Returns a region's nodes in an endpoints file. Raises the errors of `read_endpoints`."""
+    return _nodes(*_read(file), region)[1]
+
+
+def _nodes(file: Path, content: _EndpointsFile, region: str | None) -> tuple[str, tuple[NodeAddress, ...]]:
+    try:
+        name, found = _choose(content.regions, region)
+        return name, tuple(NodeAddress(NodeId(node.id), node.az, *split_address(node.native)) for node in found.nodes)
+    except ValueError as error:
+        raise ValueError(f"{file}: {error}") from None
 
 
 def _choose_credentials(file: Path, content: _EndpointsFile, given: Source | None) -> Credentials:
@@ -197,11 +214,24 @@ def _read(path: str | os.PathLike[str]) -> tuple[Path, _EndpointsFile]:
     content = file.read_bytes()
     try:
         text = read_text(content)
-        return file, _FILES.decode(text.encode())
+        decoded = _FILES.decode(text.encode())
+        if unknown := _NAMES.decode(text.encode()).keys() - _KNOWN_NAMES:
+            _warn_once(file.absolute(), tuple(sorted(unknown)))
     except msgspec.DecodeError as error:
         raise ValueError(f"{file}: {place_of(str(error), text)}") from None
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
+    return file, decoded
+
+
+@lru_cache
+def _warn_once(file: Path, unknown: tuple[str, ...]) -> None:
+    """With a misspelt `role_arn`, an application runs without its role. It is no error: later releases may add keys."""
+    import difflib  # noqa: PLC0415  # Rarely needed, and every command reads this module.
+
+    for name in unknown:
+        hint = "".join(f"; did you mean {one!r}?" for one in difflib.get_close_matches(name.lower(), _KNOWN_NAMES, 1))
+        logging.getLogger(__name__).warning("%s: the unknown key %r is ignored%s", file, name[:32], hint)
 
 
 def _choose(regions: Mapping[str, Any], region: str | None) -> tuple[str, Any]:

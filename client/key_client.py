@@ -7,18 +7,19 @@ time.
 import math
 import os
 import weakref
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from keycluster.client.aliases import call_with_alias, needs_lookup
+from keycluster.client.bulk import CONCURRENCY, AsyncResults, ItemReader, Workers, check_arguments
 from keycluster.client.calls import Operation, R
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
-from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
+from keycluster.client.envelope.files import AnySink, AnySource
 from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, FRAME_BYTES_MAX_DEFAULT, Suite
 from keycluster.client.envelope.regions import RegionList
 from keycluster.client.envelope.results import EnvelopeResult, Progress
@@ -256,6 +257,29 @@ class KeyClient(RegionOperations):
         self._region.check_name(NodeId(node))
         return RegionOperations(self._region, timeout=self._timeout, only_at=NodeId(node))
 
+    def map(
+        self,
+        method: Callable[..., Awaitable[R]],
+        items: Iterable[Mapping[str, Any]] | AsyncIterable[Mapping[str, Any]],
+        /,
+        *,
+        concurrency: int = CONCURRENCY,
+        **common: Any,
+    ) -> AsyncIterator[R | Exception]:
+        """Calls `method` for each item, concurrently, and yields each result or exception in the items' order.
+
+        `method` is one of this client's operations, `encrypt_text` or `decrypt_text`. An item has the keyword arguments
+        of one call, and `common` those of all: `client.map(client.encrypt, [{"plaintext": b"a"}], key_id=key)`.
+        `timeout` applies to each call from its start.
+
+        At most `concurrency` calls are in flight (512; up to 16,384), and they may execute in any order. Lower it for
+        slow operations or large values. Twice as many items are read ahead, and may be executed even if the loop ends
+        early. An exception from `items` is raised after the results of the earlier items. Closing the client ends the
+        loop with `ClientClosed`.
+        """
+        workers = Workers[R](check_arguments(method, concurrency), self._region, concurrency)
+        return AsyncResults(workers, ItemReader(common, concurrency), items)
+
     def statistics(self) -> tuple[NodeStatistics, ...]:
         """Returns the state of each node as this client sees it, preferred nodes first."""
         return self._region.statistics()
@@ -264,8 +288,8 @@ class KeyClient(RegionOperations):
 
     async def encrypt_stream(
         self,
-        source: Source | AsyncSource,
-        sink: Sink | AsyncSink,
+        source: AnySource,
+        sink: AnySink,
         *,
         key_id: str,
         encryption_context: Mapping[str, str] | None = None,
@@ -275,6 +299,8 @@ class KeyClient(RegionOperations):
         progress: Progress | None = None,
     ) -> EnvelopeResult:
         """Encrypts a binary file of any size under a new data key, in constant memory.
+
+        `KeyClient` also takes async files, and the byte streams of asyncio, trio and anyio.
 
         The output is an AWS Encryption SDK message (format version 2). `plaintext_bytes` is the file's length, if
         known. A different length raises `EnvelopeError`, and only messages of known length use the `data_key_cache`.
@@ -299,8 +325,8 @@ class KeyClient(RegionOperations):
 
     async def decrypt_stream(
         self,
-        source: Source | AsyncSource,
-        sink: Sink | AsyncSink,
+        source: AnySource,
+        sink: AnySink,
         *,
         key_id: str | None = None,
         encryption_context: Mapping[str, str] | None = None,
@@ -312,7 +338,8 @@ class KeyClient(RegionOperations):
         Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
         encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A
         frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
-        errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions.
+        errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions. An alias
+        stands for the key that it names now, and needs no further permission.
         """
         from keycluster.client.envelope import streams
 
@@ -338,7 +365,7 @@ class KeyClient(RegionOperations):
     ) -> str:
         """Encrypts bytes into one Base64 string that includes the encrypted data key, for a column or a variable.
 
-        A `str` is encoded as UTF-8. `decrypt_text` always returns bytes.
+        A `str` is encoded as UTF-8, and another buffer gives its bytes. `decrypt_text` always returns bytes.
         """
         from keycluster.client.envelope import streams
 
@@ -353,9 +380,12 @@ class KeyClient(RegionOperations):
         )
 
     async def decrypt_text(
-        self, text: str, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
+        self, text: str | bytes, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
     ) -> bytes:
-        """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
+        """Decrypts a string from `encrypt_text`, also as bytes or with whitespace around it.
+
+        The other arguments and the errors are those of `decrypt_stream`.
+        """
         from keycluster.client.envelope import streams
 
         return await streams.decrypt_text(

@@ -191,7 +191,26 @@ def follow_region(nodes: list[KnownNode], told: Iterable[NodeAddress], az: str |
             node.learn_address(address)
     nodes[:] = [node for node in nodes if not node.is_gone]
     for address in addresses.values():
-        is_near = az is None or address.az == az
-        near = sum(az is None or node.address.az == az for node in nodes)
-        place = jitter.randint(0, near) if is_near else jitter.randint(near, len(nodes))
-        nodes.insert(place, KnownNode(address))
+        _insert(nodes, address, az, jitter)
+
+
+def follow_file(pool: NodePool, added: Iterable[NodeAddress], az: str | None, jitter: random.Random) -> None:
+    """Adopts the addresses that are new in the endpoints file.
+
+    A wrong file must not break a running client. So connections stay open, a node keeps its old address as a fallback,
+    and only the region's own list removes nodes.
+    """
+    for address in added:
+        node = pool.by_name.get(address.node)
+        if node is None or node.is_gone:
+            pool.by_name[address.node] = _insert(pool.nodes, address, az, jitter)
+        elif address != node.address:
+            node.address, node.other_address = address, node.address
+
+
+def _insert(nodes: list[KnownNode], address: NodeAddress, az: str | None, jitter: random.Random) -> KnownNode:
+    is_near = az is None or address.az == az
+    near = sum(az is None or node.address.az == az for node in nodes)
+    place = jitter.randint(0, near) if is_near else jitter.randint(near, len(nodes))
+    nodes.insert(place, KnownNode(address))
+    return nodes[place]

@@ -5,6 +5,7 @@ module reads the private attributes that its own backend reads.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, NoReturn, Self, TypeVar
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -14,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.padding import MGF, MGF1, OAEP, P
 from cryptography.hazmat.primitives.asymmetric.utils import NoDigestInfo, Prehashed
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
+from keycluster.client.calls import to_bytes
 from keycluster.client.errors import InvalidCiphertextException
 from keycluster.client.sync_operations import SyncOperations
 from keycluster.cluster.key_specs import DIGEST, ENCRYPT_DECRYPT, KEY_AGREEMENT, RAW, SIGN_VERIFY
@@ -257,7 +259,9 @@ def _hash_of(hashing: object) -> object:
 
 
 def _view(data: "Buffer", name: str) -> memoryview:
-    try:
-        return memoryview(data)
-    except TypeError:
-        raise TypeError(f"{name} must be bytes, not {type(data).__name__}") from None
+    """Like `to_bytes`, but doesn't copy plain bytes, which may be a large mapped file."""
+    with suppress(TypeError, ValueError):
+        view = memoryview(data)
+        if view.format == "B" and view.ndim == 1 and view.contiguous:
+            return view
+    return memoryview(to_bytes(name, data))

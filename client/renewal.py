@@ -2,9 +2,10 @@
 
 - Each access key has its own connections (`NodePool`). A new key replaces the old one only once a node has accepted it.
   Calls in flight finish under the old key, also if they must fail over, and then its connections are closed.
-- One background task fetches, when renewal is due or a call needs it. So concurrent calls share a fetch, and a
-  cancelled call doesn't interrupt it.
-- That task also follows the endpoints file. While the file is unusable, it renews from the last content that worked.
+- One background task reads the source: at opening, periodically, before expiry and after a rejection. So concurrent
+  calls share a fetch, and a cancelled call doesn't interrupt it.
+- While the endpoints file is unusable, that task renews from the last content that worked. It also adopts the file's
+  new addresses.
 - A call whose access key is rejected is repeated under a newer one. The exception is a write that may have been
   executed: the region recognises a retry only from the same principal, and the new key may belong to another.
 """
@@ -13,7 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from enum import Enum
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -21,9 +22,10 @@ import anyio
 
 from keycluster.client import errors
 from keycluster.client.calls import Calls, Operation, R
-from keycluster.client.credentials import Credentials, Following, Source, as_first_read, fetch_from, reloaded
+from keycluster.client.credentials import Credentials, Following, Source, as_first_read, fetch_from, in_thread, reloaded
+from keycluster.client.endpoints import read_nodes
 from keycluster.client.login import NO_ACCESS_KEY
-from keycluster.client.nodes import decorrelated
+from keycluster.client.nodes import decorrelated, follow_file
 from keycluster.client.region import TOO_OLD_TEXT, Region, RetryState
 from keycluster.client.runtime import Event, Runtime
 from keycluster.client.sts import StsOperations
@@ -40,12 +42,10 @@ PATIENCE_SECONDS: Final = 1.0
 PAUSE_SECONDS_MIN: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 1.0
 """The longest pause after a failed fetch while calls wait for the next one."""
-RETRY_SECONDS_MAX: Final = 30.0
-"""The same if no call waits."""
 CHECK_SECONDS: Final = 10.0
 """The interval for reading the endpoints file and the machine's clock. The event loop's clock stops while the machine
 is suspended."""
-STALE_SECONDS_MAX: Final = 5.0
+OPENING_SECONDS_MAX: Final = 5.0
 """The longest that an opening client's calls wait for newer credentials, before they use the old ones."""
 RENEW_AFTER_SECONDS_MIN: Final = 1.0
 RENEWALS_PER_CALL_MAX: Final = 2
@@ -53,14 +53,6 @@ REJECTIONS: Final = (errors.UnrecognizedClientException, errors.InvalidSignature
 
 log = logging.getLogger(__name__)
 """It has no NullHandler, so a program that doesn't configure logging prints the warnings too."""
-
-
-class _Outcome(Enum):
-    UNCHANGED = "no fetch was needed"
-    RENEWED = "the file's current source has worked"
-    WAITING = "an outage has kept a stale client from trying the file's new source, and its calls wait for that"
-    FELL_BACK = "only the last source that worked has done so again"
-    FAILED = "no source has worked"
 
 
 class RenewingRegion(Region):
@@ -75,14 +67,10 @@ class RenewingRegion(Region):
     """The source of the current access key, or before the first fetch, the one to start with."""
     _due = 0.0
     """The time of the next renewal, on the machine's clock."""
-    _next_check = 0.0
-    _is_stale = False
-    """Whether calls must wait until the endpoints file has been read again, but no longer than `_stale_until`."""
-    _stale_until = 0.0
     _started = _finished = 0
+    """The numbers of reads of the source since the client was opened."""
     _failure: errors.KeyclusterError | None = None
-    """The error of the last fetch."""
-    _is_files_failure = False
+    """The error of the last read."""
 
     def _start_tasks(self, runtime: Runtime) -> None:
         credentials, now = self._endpoints.credentials, self._environment.machine_seconds()
@@ -93,9 +81,7 @@ class RenewingRegion(Region):
         if following.source != self._source:  # Another client, such as this process's parent, has followed the file.
             source = self._source = following.source
             self._pool = self._pool.for_credentials(source if isinstance(source, Credentials) else Credentials("", ""))
-        self._is_stale = abs(now - following.checked_at) > CHECK_SECONDS
-        self._stale_until = self._clock() + STALE_SECONDS_MAX - following.waited_seconds
-        self._next_check = now if self._is_stale else following.checked_at + CHECK_SECONDS
+        self._opened_at, self._listed = self._clock(), self._endpoints.nodes
         self._new_event = runtime.new_event
         self._wake, self._fetched = runtime.new_event(), runtime.new_event()
         self._started = self._finished = 0
@@ -128,8 +114,8 @@ class RenewingRegion(Region):
             if not await self._is_renewed(tries):
                 raise self._without_credentials()
             tries.move_to(self._pool)
-        elif self._is_stale:
-            await self._until_checked(tries)
+        elif not self._finished:
+            await self._until_first_read(tries)
             tries.move_to(self._pool)
         renewals = 0
         while True:
@@ -148,15 +134,14 @@ class RenewingRegion(Region):
             renewals += 1
             tries.move_to(self._pool)
 
-    async def _until_checked(self, tries: RetryState) -> None:
-        """Waits until the file's current content has been tried. Raises if the call's time runs out first."""
-        deadline = min(tries.deadline, tries.gives_up_at)
-        with anyio.CancelScope(deadline=min(deadline, self._stale_until)):
-            while self._is_stale:
-                self._task_group()  # Raises if the client has been closed.
-                await self._fetched.wait()
-        if self._is_stale and deadline <= self._stale_until:
-            raise self._timed_out()
+    async def _until_first_read(self, tries: RetryState) -> None:
+        """Keeps a client that is opened or forked late from using a key that its file has replaced.
+
+        A source that hangs gets only half of the call's time, because the old key may still work.
+        """
+        halfway = (tries.began + min(tries.deadline, tries.gives_up_at)) / 2
+        with anyio.CancelScope(deadline=min(halfway, self._opened_at + OPENING_SECONDS_MAX)):
+            await self._fetched.wait()
 
     async def _is_renewed(self, tries: RetryState) -> bool:
         """Waits for newer credentials than the call's. Returns False if a fetch finds none, or time runs out."""
@@ -174,88 +159,76 @@ class RenewingRegion(Region):
     def _without_credentials(self) -> errors.KeyclusterError:
         failure = self._failure
         if failure is None or _is_transient(failure):
-            return self._timed_out()
+            text = f"{self._following.provider!r} gave no credentials within the timeout"
+            return errors.NodesUnreachable(f"{text}: {failure}" if failure else text)
         kind = errors.NodeNotTrusted if isinstance(failure, errors.NodeNotTrusted) else errors.CredentialsUnavailable
         error = kind(str(failure))
         error.__cause__ = failure.__cause__
         return error
 
-    def _timed_out(self) -> errors.NodesUnreachable:
-        text = f"{self._following.provider!r} gave no credentials within the timeout"
-        return errors.NodesUnreachable(f"{text}: {self._failure}" if self._failure else text)
-
     # The background task.
 
     async def _keep_renewing(self) -> None:
-        now, retry_seconds = self._environment.machine_seconds, 0.0
-        began = now()
+        now, seconds, backoff = self._environment.machine_seconds, 0.0, 0.0
         try:
             while True:
                 # A client without credentials, as in a fallback region, fetches them only for a call.
-                seconds = min(max(min(self._due, self._next_check) - now(), 0.0), CHECK_SECONDS)
                 with anyio.move_on_after(seconds if self._pool.credentials.access_key_id else None):
                     await self._wake.wait()
                 is_needed, self._wake = self._wake.is_set() or now() >= self._due, self._new_event()
                 self._started += 1
-                may_wait = self._is_stale and self._clock() < self._stale_until
-                outcome = await self._renew(is_needed=is_needed, may_wait=may_wait)
-                self._finished, self._next_check = self._finished + 1, now() + CHECK_SECONDS
-                if outcome is not _Outcome.WAITING:
-                    self._note_checked()
+                await self._follow_addresses()
+                self._report(await self._renew(is_needed=is_needed))
+                self._finished += 1
                 self._notify()
-                if outcome in (_Outcome.RENEWED, _Outcome.UNCHANGED):
-                    retry_seconds = 0.0 if outcome is _Outcome.RENEWED else retry_seconds
-                    await anyio.lowlevel.checkpoint()  # A provider needn't yield, and on asyncio a set event doesn't.
-                    continue
-                retry_seconds = decorrelated(retry_seconds, PAUSE_SECONDS_MIN, RETRY_SECONDS_MAX, self._jitter)
-                if outcome is _Outcome.WAITING:
-                    self._next_check = now()
-                elif is_needed and outcome is _Outcome.FAILED:
-                    self._due = now() + retry_seconds
-                await anyio.sleep(min(retry_seconds, PAUSE_SECONDS_MAX))
+                if self._failure is None:
+                    seconds, backoff = min(max(self._due - now(), 0.0), CHECK_SECONDS), 0.0
+                else:
+                    seconds = backoff = decorrelated(backoff, PAUSE_SECONDS_MIN, CHECK_SECONDS, self._jitter)
+                # Waiting calls can't shorten this pause. It also yields, which a provider and a set event needn't.
+                await anyio.sleep(min(backoff, PAUSE_SECONDS_MAX))
         finally:
-            if self._is_stale:  # Otherwise each short-lived client would wait again for a source that hangs.
-                self._following.waited_seconds += abs(now() - began)
-                if self._following.waited_seconds >= STALE_SECONDS_MAX:
-                    self._note_checked()
             self._notify()
-
-    def _note_checked(self) -> None:
-        self._is_stale = False
-        self._following.checked_at, self._following.waited_seconds = self._environment.machine_seconds(), 0.0
 
     def _notify(self) -> None:
         self._fetched.set()
         self._fetched = self._new_event()
 
-    async def _renew(self, *, is_needed: bool, may_wait: bool) -> _Outcome:
-        """Fetches if that is needed, or if the endpoints file has changed."""
-        last, current, is_changed = self._following.source, None, True
-
-        async def follow_file() -> None:
-            nonlocal current, is_changed
-            current = await reloaded(self._endpoints.credentials)
-            is_changed = current != self._source or current != last
-            if is_needed or is_changed:
-                await self._fetch(current)
-
-        failure = await self._failure_of(follow_file)
-        if failure is None:
-            outcome = _Outcome.RENEWED if is_needed or is_changed else _Outcome.UNCHANGED
-        elif may_wait and is_changed and _is_outage(failure):
-            outcome = _Outcome.WAITING
-        elif is_needed and last is not None and current != last:
-            second = await self._failure_of(partial(self._fetch, last))
-            outcome = _Outcome.FELL_BACK if second is None else _Outcome.FAILED
-            failure = second if _is_transient(second) else failure
-        else:
-            outcome = _Outcome.FAILED
+    def _report(self, failure: errors.KeyclusterError | None) -> None:
         # Without credentials, calls raise the error.
         if failure is not None and str(failure) != str(self._failure) and self._pool.credentials.access_key_id:
             log.warning("the credentials for %s can't be renewed: %s", self._endpoints.region, failure)
-        if outcome is not _Outcome.UNCHANGED or self._is_files_failure:
-            self._failure, self._is_files_failure = failure, is_changed
-        return outcome
+        self._failure = failure
+
+    async def _follow_addresses(self) -> None:
+        file = self._following.file
+        if file is None or self._endpoints.nodes != self._following.first_nodes:  # The program has chosen its own.
+            return
+        # If the file is unreadable, `_renew` reports that.
+        with (
+            anyio.move_on_after(FETCH_SECONDS_MAX),
+            suppress(OSError, ValueError, RuntimeError, errors.CredentialsUnavailable),
+        ):
+            listed = await in_thread(partial(read_nodes, file, self._endpoints.region))
+            follow_file(self._pool, [one for one in listed if one not in self._listed], self._az, self._jitter)
+            self._listed = listed
+
+    async def _renew(self, *, is_needed: bool) -> errors.KeyclusterError | None:
+        """Fetches if that is needed, or if the endpoints file has changed. Returns the error, if any."""
+        last, current = self._following.source, None
+
+        async def from_current_source() -> None:
+            nonlocal current
+            current = await reloaded(self._endpoints.credentials)
+            if is_needed or current != self._source or current != last:
+                await self._fetch(current)
+
+        failure = await self._failure_of(from_current_source)
+        if failure is not None and is_needed and last is not None and current != last:
+            second = await self._failure_of(partial(self._fetch, last))
+            if _is_transient(second):  # Calls keep waiting only after a transient error.
+                return second
+        return failure
 
     async def _failure_of(self, work: Callable[[], Awaitable[None]]) -> errors.KeyclusterError | None:
         name = type(self._endpoints.credentials.provider).__name__
@@ -320,11 +293,6 @@ class _SingleCalls(Calls):
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         return self._region.call_as(self._caller, operation, request)
-
-
-def _is_outage(failure: errors.KeyclusterError | None) -> bool:
-    """Whether a fetch has failed without showing that its source is unusable."""
-    return _is_transient(failure) or isinstance(failure, errors.NodeNotTrusted)
 
 
 def _is_transient(failure: BaseException | None) -> bool:

@@ -1,12 +1,14 @@
 """`SyncKeyClient`, the blocking client for Django, Flask and scripts."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Self
+from typing import Any, Self
 
-from keycluster.client.blocking import BlockingRunner
+from keycluster.client.blocking import BlockingMethods, BlockingRunner
+from keycluster.client.bulk import CONCURRENCY, ItemReader, Workers, blocking_results, check_arguments
+from keycluster.client.calls import R
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.envelope.data_keys import DataKeyCacheLimits
@@ -35,7 +37,7 @@ class SyncRegionOperations(SyncOperations):
 class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
     """A blocking client for one region, with the methods, arguments and errors of `KeyClient`.
 
-    Create one and share it between all threads. It connects at its first call, or when its `with` block is entered.
+    Create one and share it between all threads or greenlets. It connects at its first call, or on entering `with`.
     After a fork, the child process opens its own connections and starts with an empty data key cache. Ctrl-C cancels
     the current call and leaves the client usable; an interrupted write may still take effect.
     """
@@ -74,7 +76,7 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
             user_agent=user_agent,
         )
         new_client()  # Checks the arguments.
-        super().__init__(BlockingRunner(new_client), lambda client: client)
+        super().__init__(BlockingRunner(new_client, timeout), lambda client: client)
 
     @classmethod
     def from_endpoints(
@@ -126,6 +128,27 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
 
         self._runner.run(check)
         return SyncRegionOperations(self._runner, lambda client: client.at(node))
+
+    def map(
+        self,
+        method: Callable[..., R],
+        items: Iterable[Mapping[str, Any]],
+        /,
+        *,
+        concurrency: int = CONCURRENCY,
+        **common: Any,
+    ) -> Iterator[R | Exception]:
+        """Like `KeyClient.map`, blocking. `items` is read in the calling thread, so it may be a database cursor."""
+        owner, thread = getattr(method, "__self__", None), self._runner.thread()
+        is_own = isinstance(owner, BlockingMethods) and owner._runner is self._runner
+        original = getattr(owner._select(thread.client), method.__name__, None) if owner and is_own else None
+        workers = Workers[R](check_arguments(original, concurrency), thread.client._region, concurrency)
+        return blocking_results(
+            workers,
+            ItemReader(common, concurrency),
+            iter(items),
+            lambda step: self._runner.run(lambda _: step(), thread=thread),
+        )
 
     def statistics(self) -> tuple[NodeStatistics, ...]:
         """Returns the state of each node as this process sees it, preferred nodes first."""

@@ -38,7 +38,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 encryption_algorithm=encryption_algorithm,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def decrypt(
@@ -66,7 +67,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 dry_run=dry_run,
                 dry_run_modifiers=dry_run_modifiers,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def re_encrypt(
@@ -98,7 +100,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 dry_run=dry_run,
                 dry_run_modifiers=dry_run_modifiers,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def generate_data_key(
@@ -124,7 +127,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 recipient=recipient,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def generate_data_key_without_plaintext(
@@ -148,7 +152,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def generate_data_key_pair(
@@ -172,7 +177,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 recipient=recipient,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def generate_data_key_pair_without_plaintext(
@@ -194,7 +200,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def generate_random(
@@ -212,7 +219,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 custom_key_store_id=custom_key_store_id,
                 recipient=recipient,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_public_key(
@@ -220,7 +228,7 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.GetPublicKeyResponse:
         """Returns an asymmetric key's public key, as DER-encoded SubjectPublicKeyInfo."""
         return self._run(
-            lambda client: client.get_public_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout)
+            lambda client: client.get_public_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout), timeout
         )
 
     def sign(
@@ -244,7 +252,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def verify(
@@ -270,7 +279,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def derive_shared_secret(
@@ -294,7 +304,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 dry_run=dry_run,
                 recipient=recipient,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def encapsulate(
@@ -314,7 +325,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def decapsulate(
@@ -336,7 +348,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def generate_mac(
@@ -358,7 +371,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def verify_mac(
@@ -382,7 +396,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def create_key(
@@ -416,14 +431,17 @@ class SyncOperations(BlockingMethods[Operations]):
                 multi_region=multi_region,
                 xks_key_id=xks_key_id,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def describe_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.DescribeKeyResponse:
         """Describes a key, given its id, ARN, alias or alias ARN."""
-        return self._run(lambda client: client.describe_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout))
+        return self._run(
+            lambda client: client.describe_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout), timeout
+        )
 
     def list_keys(
         self,
@@ -437,16 +455,17 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.list_keys(
                 limit=limit, marker=marker, resource_owners=resource_owners, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def enable_key(self, *, key_id: str, timeout: float | None = None) -> wire.EnableKeyResponse:
         """Enables a disabled key."""
-        return self._run(lambda client: client.enable_key(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.enable_key(key_id=key_id, timeout=timeout), timeout)
 
     def disable_key(self, *, key_id: str, timeout: float | None = None) -> wire.DisableKeyResponse:
         """Disables a key. On return, no node of the region uses it."""
-        return self._run(lambda client: client.disable_key(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.disable_key(key_id=key_id, timeout=timeout), timeout)
 
     def schedule_key_deletion(
         self, *, key_id: str, pending_window_in_days: int | None = None, timeout: float | None = None
@@ -455,19 +474,21 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.schedule_key_deletion(
                 key_id=key_id, pending_window_in_days=pending_window_in_days, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def cancel_key_deletion(self, *, key_id: str, timeout: float | None = None) -> wire.CancelKeyDeletionResponse:
         """Cancels a key's deletion, and leaves the key disabled."""
-        return self._run(lambda client: client.cancel_key_deletion(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.cancel_key_deletion(key_id=key_id, timeout=timeout), timeout)
 
     def update_key_description(
         self, *, key_id: str, description: str, timeout: float | None = None
     ) -> wire.UpdateKeyDescriptionResponse:
         """Changes a key's description. An empty string removes it."""
         return self._run(
-            lambda client: client.update_key_description(key_id=key_id, description=description, timeout=timeout)
+            lambda client: client.update_key_description(key_id=key_id, description=description, timeout=timeout),
+            timeout,
         )
 
     def create_alias(
@@ -475,7 +496,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.CreateAliasResponse:
         """Creates an alias, `alias/…`, unique in the account and region."""
         return self._run(
-            lambda client: client.create_alias(alias_name=alias_name, target_key_id=target_key_id, timeout=timeout)
+            lambda client: client.create_alias(alias_name=alias_name, target_key_id=target_key_id, timeout=timeout),
+            timeout,
         )
 
     def update_alias(
@@ -483,12 +505,13 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.UpdateAliasResponse:
         """Points an alias at another key."""
         return self._run(
-            lambda client: client.update_alias(alias_name=alias_name, target_key_id=target_key_id, timeout=timeout)
+            lambda client: client.update_alias(alias_name=alias_name, target_key_id=target_key_id, timeout=timeout),
+            timeout,
         )
 
     def delete_alias(self, *, alias_name: str, timeout: float | None = None) -> wire.DeleteAliasResponse:
         """Deletes an alias, but not its key."""
-        return self._run(lambda client: client.delete_alias(alias_name=alias_name, timeout=timeout))
+        return self._run(lambda client: client.delete_alias(alias_name=alias_name, timeout=timeout), timeout)
 
     def list_aliases(
         self,
@@ -499,26 +522,31 @@ class SyncOperations(BlockingMethods[Operations]):
         timeout: float | None = None,
     ) -> wire.ListAliasesResponse:
         """Lists the aliases of the account or of one key (paginated)."""
-        return self._run(lambda client: client.list_aliases(key_id=key_id, limit=limit, marker=marker, timeout=timeout))
+        return self._run(
+            lambda client: client.list_aliases(key_id=key_id, limit=limit, marker=marker, timeout=timeout), timeout
+        )
 
     def tag_resource(
         self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
     ) -> wire.TagResourceResponse:
         """Adds tags to a key, or overwrites their values."""
-        return self._run(lambda client: client.tag_resource(key_id=key_id, tags=tags, timeout=timeout))
+        return self._run(lambda client: client.tag_resource(key_id=key_id, tags=tags, timeout=timeout), timeout)
 
     def untag_resource(
         self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
     ) -> wire.UntagResourceResponse:
         """Removes the tags with the given tag keys."""
-        return self._run(lambda client: client.untag_resource(key_id=key_id, tag_keys=tag_keys, timeout=timeout))
+        return self._run(
+            lambda client: client.untag_resource(key_id=key_id, tag_keys=tag_keys, timeout=timeout), timeout
+        )
 
     def list_resource_tags(
         self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> wire.ListResourceTagsResponse:
         """Lists a key's tags (paginated)."""
         return self._run(
-            lambda client: client.list_resource_tags(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
+            lambda client: client.list_resource_tags(key_id=key_id, limit=limit, marker=marker, timeout=timeout),
+            timeout,
         )
 
     def put_key_policy(
@@ -538,21 +566,24 @@ class SyncOperations(BlockingMethods[Operations]):
                 policy_name=policy_name,
                 bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_key_policy(
         self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
     ) -> wire.GetKeyPolicyResponse:
         """Returns a key's policy as a JSON string."""
-        return self._run(lambda client: client.get_key_policy(key_id=key_id, policy_name=policy_name, timeout=timeout))
+        return self._run(
+            lambda client: client.get_key_policy(key_id=key_id, policy_name=policy_name, timeout=timeout), timeout
+        )
 
     def list_key_policies(
         self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> wire.ListKeyPoliciesResponse:
         """Lists a key's policy names. The only one is `default`."""
         return self._run(
-            lambda client: client.list_key_policies(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
+            lambda client: client.list_key_policies(key_id=key_id, limit=limit, marker=marker, timeout=timeout), timeout
         )
 
     def create_grant(
@@ -584,7 +615,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grantee_service_principal=grantee_service_principal,
                 retiring_service_principal=retiring_service_principal,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def list_grants(
@@ -608,7 +640,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 grantee_principal=grantee_principal,
                 grantee_service_principal=grantee_service_principal,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def list_retirable_grants(
@@ -628,7 +661,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 retiring_principal=retiring_principal,
                 retiring_service_principal=retiring_service_principal,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def retire_grant(
@@ -644,7 +678,8 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.retire_grant(
                 grant_token=grant_token, key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def revoke_grant(
@@ -652,7 +687,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.RevokeGrantResponse:
         """Deletes a grant. On return, no node of the region honours it."""
         return self._run(
-            lambda client: client.revoke_grant(key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout)
+            lambda client: client.revoke_grant(key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout),
+            timeout,
         )
 
     def enable_key_rotation(
@@ -662,22 +698,23 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.enable_key_rotation(
                 key_id=key_id, rotation_period_in_days=rotation_period_in_days, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def disable_key_rotation(self, *, key_id: str, timeout: float | None = None) -> wire.DisableKeyRotationResponse:
         """Stops automatic rotation. Existing ciphertexts still decrypt."""
-        return self._run(lambda client: client.disable_key_rotation(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.disable_key_rotation(key_id=key_id, timeout=timeout), timeout)
 
     def rotate_key_on_demand(self, *, key_id: str, timeout: float | None = None) -> wire.RotateKeyOnDemandResponse:
         """Rotates a key now. Existing ciphertexts still decrypt."""
-        return self._run(lambda client: client.rotate_key_on_demand(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.rotate_key_on_demand(key_id=key_id, timeout=timeout), timeout)
 
     def get_key_rotation_status(
         self, *, key_id: str, timeout: float | None = None
     ) -> wire.GetKeyRotationStatusResponse:
         """Returns a key's automatic rotation settings."""
-        return self._run(lambda client: client.get_key_rotation_status(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.get_key_rotation_status(key_id=key_id, timeout=timeout), timeout)
 
     def list_key_rotations(
         self,
@@ -692,7 +729,8 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.list_key_rotations(
                 key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_parameters_for_import(
@@ -705,7 +743,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 wrapping_algorithm=wrapping_algorithm,
                 wrapping_key_spec=wrapping_key_spec,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def import_key_material(
@@ -733,7 +772,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 key_material_description=key_material_description,
                 key_material_id=key_material_id,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def delete_imported_key_material(
@@ -743,12 +783,13 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.delete_imported_key_material(
                 key_id=key_id, key_material_id=key_material_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
         """Returns the time, operation and event id of a key's last use."""
-        return self._run(lambda client: client.get_key_last_usage(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.get_key_last_usage(key_id=key_id, timeout=timeout), timeout)
 
     def create_custom_key_store(
         self,
@@ -781,7 +822,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 xks_proxy_authentication_credential=xks_proxy_authentication_credential,
                 xks_proxy_connectivity=xks_proxy_connectivity,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def describe_custom_key_stores(
@@ -801,7 +843,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 limit=limit,
                 marker=marker,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def update_custom_key_store(
@@ -833,7 +876,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 xks_proxy_authentication_credential=xks_proxy_authentication_credential,
                 xks_proxy_connectivity=xks_proxy_connectivity,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def delete_custom_key_store(
@@ -841,7 +885,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.DeleteCustomKeyStoreResponse:
         """Deletes an empty custom key store, but not its HSMs."""
         return self._run(
-            lambda client: client.delete_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
+            lambda client: client.delete_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout),
+            timeout,
         )
 
     def connect_custom_key_store(
@@ -849,7 +894,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.ConnectCustomKeyStoreResponse:
         """Starts connecting a custom key store. Poll `describe_custom_key_stores` for the result."""
         return self._run(
-            lambda client: client.connect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
+            lambda client: client.connect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout),
+            timeout,
         )
 
     def disconnect_custom_key_store(
@@ -857,7 +903,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.DisconnectCustomKeyStoreResponse:
         """Disconnects a custom key store. On return, no node of the region uses its HSMs."""
         return self._run(
-            lambda client: client.disconnect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
+            lambda client: client.disconnect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout),
+            timeout,
         )
 
     def replicate_key(
@@ -881,7 +928,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 description=description,
                 tags=tags,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def update_primary_region(
@@ -889,7 +937,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> wire.UpdatePrimaryRegionResponse:
         """Makes a replica the primary of a multi-Region key."""
         return self._run(
-            lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout)
+            lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout),
+            timeout,
         )
 
     def search_keys(
@@ -925,7 +974,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 limit=limit,
                 marker=marker,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_resources(
@@ -953,7 +1003,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 exclude_compliant_resources=exclude_compliant_resources,
                 resource_arn_list=resource_arn_list,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_key_access(
@@ -975,7 +1026,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 include_denied=include_denied,
                 marker=marker,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def preview_key_policy(
@@ -997,26 +1049,29 @@ class SyncOperations(BlockingMethods[Operations]):
                 calls=calls,
                 marker=marker,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_role_access(
         self, *, role_names: Sequence[str], marker: str | None = None, timeout: float | None = None
     ) -> access.GetRoleAccessResponse:
         """Lists who can assume roles, with the deciding statements (paginated)."""
-        return self._run(lambda client: client.get_role_access(role_names=role_names, marker=marker, timeout=timeout))
+        return self._run(
+            lambda client: client.get_role_access(role_names=role_names, marker=marker, timeout=timeout), timeout
+        )
 
     def get_identity_access(
         self, *, marker: str | None = None, timeout: float | None = None
     ) -> access.GetIdentityAccessResponse:
         """Lists who can change the account's identities, or assume roles of other accounts (paginated)."""
-        return self._run(lambda client: client.get_identity_access(marker=marker, timeout=timeout))
+        return self._run(lambda client: client.get_identity_access(marker=marker, timeout=timeout), timeout)
 
     def get_authorization_details(
         self, *, marker: str | None = None, timeout: float | None = None
     ) -> access.GetAuthorizationDetailsResponse:
         """Lists the account's users, roles and groups with their policies (paginated)."""
-        return self._run(lambda client: client.get_authorization_details(marker=marker, timeout=timeout))
+        return self._run(lambda client: client.get_authorization_details(marker=marker, timeout=timeout), timeout)
 
     def register_hsm_cluster(
         self,
@@ -1039,31 +1094,32 @@ class SyncOperations(BlockingMethods[Operations]):
                 link_certificate=link_certificate,
                 roll_back=roll_back,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def deregister_hsm_cluster(
         self, *, cluster_id: str, timeout: float | None = None
     ) -> hsm_clusters.DeregisterHsmClusterResponse:
         """Deregisters an HSM cluster that no custom key store uses."""
-        return self._run(lambda client: client.deregister_hsm_cluster(cluster_id=cluster_id, timeout=timeout))
+        return self._run(lambda client: client.deregister_hsm_cluster(cluster_id=cluster_id, timeout=timeout), timeout)
 
     def list_hsm_clusters(
         self, *, health_of: str | None = None, timeout: float | None = None
     ) -> hsm_clusters.ListHsmClustersResponse:
         """Lists the account's HSM clusters."""
-        return self._run(lambda client: client.list_hsm_clusters(health_of=health_of, timeout=timeout))
+        return self._run(lambda client: client.list_hsm_clusters(health_of=health_of, timeout=timeout), timeout)
 
     def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:
         """Makes a replica the primary of a multi-Region key whose primary's region is lost."""
-        return self._run(lambda client: client.promote_replica(key_id=key_id, timeout=timeout))
+        return self._run(lambda client: client.promote_replica(key_id=key_id, timeout=timeout), timeout)
 
     def drop_replica(
         self, *, key_id: str, replica_region: str, timeout: float | None = None
     ) -> admin.DropReplicaResponse:
         """Removes a lost region from a multi-Region key, without that region's agreement."""
         return self._run(
-            lambda client: client.drop_replica(key_id=key_id, replica_region=replica_region, timeout=timeout)
+            lambda client: client.drop_replica(key_id=key_id, replica_region=replica_region, timeout=timeout), timeout
         )
 
     def readmit_replica(
@@ -1073,7 +1129,8 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.readmit_replica(
                 key_id=key_id, replica_region=replica_region, region_id=region_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_related_keys(
@@ -1093,7 +1150,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 marker=marker,
                 include_unlisted=include_unlisted,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def offer_region_link(
@@ -1101,7 +1159,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> admin.OfferRegionLinkResponse:
         """Creates this region's side of a link, and returns the offer for the other region."""
         return self._run(
-            lambda client: client.offer_region_link(peer_region=peer_region, accounts=accounts, timeout=timeout)
+            lambda client: client.offer_region_link(peer_region=peer_region, accounts=accounts, timeout=timeout),
+            timeout,
         )
 
     def accept_region_link(
@@ -1117,7 +1176,8 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.accept_region_link(
                 peer_region=peer_region, offer=offer, fingerprint=fingerprint, addresses=addresses, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def update_region_link(
@@ -1137,20 +1197,21 @@ class SyncOperations(BlockingMethods[Operations]):
                 remove_accounts=remove_accounts,
                 addresses=addresses,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def remove_region_link(self, *, peer_region: str, timeout: float | None = None) -> admin.RemoveRegionLinkResponse:
         """Removes a link and destroys its keys. The other region keeps its replicas."""
-        return self._run(lambda client: client.remove_region_link(peer_region=peer_region, timeout=timeout))
+        return self._run(lambda client: client.remove_region_link(peer_region=peer_region, timeout=timeout), timeout)
 
     def confirm_region_link(self, *, peer_region: str, timeout: float | None = None) -> admin.ConfirmRegionLinkResponse:
         """Resumes a link that is held after a restore or recovery."""
-        return self._run(lambda client: client.confirm_region_link(peer_region=peer_region, timeout=timeout))
+        return self._run(lambda client: client.confirm_region_link(peer_region=peer_region, timeout=timeout), timeout)
 
     def list_region_links(self, *, timeout: float | None = None) -> admin.ListRegionLinksResponse:
         """Lists the links to other regions, with their state and lag."""
-        return self._run(lambda client: client.list_region_links(timeout=timeout))
+        return self._run(lambda client: client.list_region_links(timeout=timeout), timeout)
 
     def list_role_sessions(
         self,
@@ -1162,7 +1223,8 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> access.ListRoleSessionsResponse:
         """Lists a role's or the account's sessions (paginated)."""
         return self._run(
-            lambda client: client.list_role_sessions(role_name=role_name, limit=limit, marker=marker, timeout=timeout)
+            lambda client: client.list_role_sessions(role_name=role_name, limit=limit, marker=marker, timeout=timeout),
+            timeout,
         )
 
     def revoke_role_sessions(
@@ -1172,7 +1234,8 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.revoke_role_sessions(
                 role_name=role_name, access_key_id=access_key_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def register_issuer(
@@ -1200,30 +1263,31 @@ class SyncOperations(BlockingMethods[Operations]):
                 ca_certificates=ca_certificates,
                 bearer_token=bearer_token,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
         """Removes an issuer of identity tokens, and revokes its tokens' sessions."""
-        return self._run(lambda client: client.deregister_issuer(url=url, timeout=timeout))
+        return self._run(lambda client: client.deregister_issuer(url=url, timeout=timeout), timeout)
 
     def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListIssuersResponse:
         """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
-        return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout))
+        return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout), timeout)
 
     def register_service(
         self, *, name: str, account: str | None = None, timeout: float | None = None
     ) -> admin.RegisterServiceResponse:
         """Registers a service, to which accounts can then grant access."""
-        return self._run(lambda client: client.register_service(name=name, account=account, timeout=timeout))
+        return self._run(lambda client: client.register_service(name=name, account=account, timeout=timeout), timeout)
 
     def list_services(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListServicesResponse:
         """Lists the region's services (paginated)."""
-        return self._run(lambda client: client.list_services(limit=limit, marker=marker, timeout=timeout))
+        return self._run(lambda client: client.list_services(limit=limit, marker=marker, timeout=timeout), timeout)
 
     def add_account_to_organisation(
         self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
@@ -1232,20 +1296,25 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.add_account_to_organisation(
                 account=account, organisation_id=organisation_id, path=path, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def remove_account_from_organisation(
         self, *, account: str, timeout: float | None = None
     ) -> admin.RemoveAccountFromOrganisationResponse:
         """Removes an account from its organisation."""
-        return self._run(lambda client: client.remove_account_from_organisation(account=account, timeout=timeout))
+        return self._run(
+            lambda client: client.remove_account_from_organisation(account=account, timeout=timeout), timeout
+        )
 
     def list_organisation_accounts(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListOrganisationAccountsResponse:
         """Lists the accounts that are in organisations (paginated)."""
-        return self._run(lambda client: client.list_organisation_accounts(limit=limit, marker=marker, timeout=timeout))
+        return self._run(
+            lambda client: client.list_organisation_accounts(limit=limit, marker=marker, timeout=timeout), timeout
+        )
 
     def simulate_access(
         self,
@@ -1274,7 +1343,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 session_policy_arns=session_policy_arns,
                 session_tags=session_tags,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_caller_permissions(
@@ -1282,14 +1352,15 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> access.GetCallerPermissionsResponse:
         """Reports which of the given actions the caller would be denied. It needs no permission."""
         return self._run(
-            lambda client: client.get_caller_permissions(action_names=action_names, resource=resource, timeout=timeout)
+            lambda client: client.get_caller_permissions(action_names=action_names, resource=resource, timeout=timeout),
+            timeout,
         )
 
     def check_session_claims(
         self, *, issuers: Sequence[str], timeout: float | None = None
     ) -> access.CheckSessionClaimsResponse:
         """Reports whether sessions can have the `sub` and `aud` of the given issuers. It needs no permission."""
-        return self._run(lambda client: client.check_session_claims(issuers=issuers, timeout=timeout))
+        return self._run(lambda client: client.check_session_claims(issuers=issuers, timeout=timeout), timeout)
 
     def lookup_events(
         self,
@@ -1332,7 +1403,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 group_by_caller=group_by_caller,
                 next_token=next_token,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_usage(
@@ -1344,77 +1416,85 @@ class SyncOperations(BlockingMethods[Operations]):
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's calls, key-hours and costs by month."""
-        return self._run(lambda client: client.get_usage(month=month, limit=limit, marker=marker, timeout=timeout))
+        return self._run(
+            lambda client: client.get_usage(month=month, limit=limit, marker=marker, timeout=timeout), timeout
+        )
 
     def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
         """Verifies the account's recent audit files and digests."""
-        return self._run(lambda client: client.verify_trail(days=days, timeout=timeout))
+        return self._run(lambda client: client.verify_trail(days=days, timeout=timeout), timeout)
 
     def list_audit_heads(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAuditHeadsResponse:
         """Lists each account's newest audit digest, for an external witness (paginated)."""
-        return self._run(lambda client: client.list_audit_heads(limit=limit, marker=marker, timeout=timeout))
+        return self._run(lambda client: client.list_audit_heads(limit=limit, marker=marker, timeout=timeout), timeout)
 
     def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
         """Delivers one node's audit spool now. `client.at(node)` selects the node."""
-        return self._run(lambda client: client.deliver_audit_records(timeout=timeout))
+        return self._run(lambda client: client.deliver_audit_records(timeout=timeout), timeout)
 
     def node_status(self, *, self_test: bool | None = None, timeout: float | None = None) -> admin.NodeStatusResponse:
         """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
-        return self._run(lambda client: client.node_status(self_test=self_test, timeout=timeout))
+        return self._run(lambda client: client.node_status(self_test=self_test, timeout=timeout), timeout)
 
     def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
         """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
-        return self._run(lambda client: client.list_nodes(timeout=timeout))
+        return self._run(lambda client: client.list_nodes(timeout=timeout), timeout)
 
     def issue_join_token(self, *, az: str, role: str, timeout: float | None = None) -> admin.IssueJoinTokenResponse:
         """Issues a single-use token that lets one node join within an hour."""
-        return self._run(lambda client: client.issue_join_token(az=az, role=role, timeout=timeout))
+        return self._run(lambda client: client.issue_join_token(az=az, role=role, timeout=timeout), timeout)
 
     def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
         """Revokes a join token that no node has used."""
-        return self._run(lambda client: client.revoke_join_token(token_id=token_id, timeout=timeout))
+        return self._run(lambda client: client.revoke_join_token(token_id=token_id, timeout=timeout), timeout)
 
     def remove_node(
         self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
     ) -> admin.RemoveNodeResponse:
         """Starts removing a node. Poll `node_status` to see when it has left."""
-        return self._run(lambda client: client.remove_node(node_id=node_id, stolen=stolen, timeout=timeout))
+        return self._run(lambda client: client.remove_node(node_id=node_id, stolen=stolen, timeout=timeout), timeout)
 
     def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None
     ) -> admin.TransferLeadershipResponse:
         """Transfers leadership to the given voter, or to one that the leader chooses."""
-        return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout))
+        return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout), timeout)
 
     def create_access_key(
         self, *, account: str, operator: bool | None = None, timeout: float | None = None
     ) -> admin.CreateAccessKeyResponse:
         """Creates an access key for an account. Its secret is shown only once."""
-        return self._run(lambda client: client.create_access_key(account=account, operator=operator, timeout=timeout))
+        return self._run(
+            lambda client: client.create_access_key(account=account, operator=operator, timeout=timeout), timeout
+        )
 
     def create_scoped_access_key(
         self, *, account: str, scope: str, timeout: float | None = None
     ) -> admin.CreateScopedAccessKeyResponse:
         """Creates an operator's access key with the scope `read` or `backup`."""
-        return self._run(lambda client: client.create_scoped_access_key(account=account, scope=scope, timeout=timeout))
+        return self._run(
+            lambda client: client.create_scoped_access_key(account=account, scope=scope, timeout=timeout), timeout
+        )
 
     def deactivate_access_key(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> admin.DeactivateAccessKeyResponse:
         """Permanently deactivates an access key. On return, no node accepts it."""
-        return self._run(lambda client: client.deactivate_access_key(access_key_id=access_key_id, timeout=timeout))
+        return self._run(
+            lambda client: client.deactivate_access_key(access_key_id=access_key_id, timeout=timeout), timeout
+        )
 
     def list_access_keys(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAccessKeysResponse:
         """Lists the region's access keys, without their secrets (paginated)."""
-        return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout))
+        return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout), timeout)
 
     def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
         """Returns an account's usage of keys and bytes, and its quota."""
-        return self._run(lambda client: client.describe_account(account=account, timeout=timeout))
+        return self._run(lambda client: client.describe_account(account=account, timeout=timeout), timeout)
 
     def set_account_quota(
         self,
@@ -1429,28 +1509,32 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.set_account_quota(
                 account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def describe_time(self, *, marker: bytes | None = None, timeout: float | None = None) -> admin.DescribeTimeResponse:
         """Returns the region's clocks, and the keys and material that ConfirmTime would destroy."""
-        return self._run(lambda client: client.describe_time(marker=marker, timeout=timeout))
+        return self._run(lambda client: client.describe_time(marker=marker, timeout=timeout), timeout)
 
     def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
         """Confirms that the region's time is right after a clock jump. Deletions resume."""
-        return self._run(lambda client: client.confirm_time(timeout=timeout))
+        return self._run(lambda client: client.confirm_time(timeout=timeout), timeout)
 
     def create_backup(
         self, *, with_region_id: bool | None = None, with_era: bool | None = None, timeout: float | None = None
     ) -> admin.CreateBackupResponse:
         """Creates an encrypted backup on one node. Download it with `read_backup`."""
         return self._run(
-            lambda client: client.create_backup(with_region_id=with_region_id, with_era=with_era, timeout=timeout)
+            lambda client: client.create_backup(with_region_id=with_region_id, with_era=with_era, timeout=timeout),
+            timeout,
         )
 
     def read_backup(self, *, backup_id: str, number: int, timeout: float | None = None) -> admin.ReadBackupResponse:
         """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
-        return self._run(lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout))
+        return self._run(
+            lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout), timeout
+        )
 
     def record_backup(
         self,
@@ -1465,7 +1549,8 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.record_backup(
                 taken=taken, recovery_key=recovery_key, index=index, era=era, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def set_recovery_key(
@@ -1475,16 +1560,17 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.set_recovery_key(
                 public_key=public_key, authentication_key=authentication_key, replace=replace, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def release_key_material(self, *, timeout: float | None = None) -> admin.ReleaseKeyMaterialResponse:
         """Lets key material that waits for the archive be used, although a disaster would lose it."""
-        return self._run(lambda client: client.release_key_material(timeout=timeout))
+        return self._run(lambda client: client.release_key_material(timeout=timeout), timeout)
 
     def stop_archive(self, *, timeout: float | None = None) -> admin.StopArchiveResponse:
         """Ends the archive, once no node has the `[archive]` setting any more."""
-        return self._run(lambda client: client.stop_archive(timeout=timeout))
+        return self._run(lambda client: client.stop_archive(timeout=timeout), timeout)
 
     def set_public_address(
         self,
@@ -1498,34 +1584,35 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.set_public_address(
                 url=url, ca_certificates=ca_certificates, uses_system_cas=uses_system_cas, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_public_address(self, *, timeout: float | None = None) -> admin.DeletePublicAddressResponse:
         """Deletes the region's public address."""
-        return self._run(lambda client: client.delete_public_address(timeout=timeout))
+        return self._run(lambda client: client.delete_public_address(timeout=timeout), timeout)
 
     def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
         """Returns the times of an unconfirmed restore and of its backup."""
-        return self._run(lambda client: client.describe_restore(timeout=timeout))
+        return self._run(lambda client: client.describe_restore(timeout=timeout), timeout)
 
     def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
         """Confirms a restore. Older access keys work again, and deletions resume a day later."""
-        return self._run(lambda client: client.confirm_restore(timeout=timeout))
+        return self._run(lambda client: client.confirm_restore(timeout=timeout), timeout)
 
     def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
         """Starts generating a new domain key and re-encrypting all secrets under it."""
-        return self._run(lambda client: client.rotate_domain_key(timeout=timeout))
+        return self._run(lambda client: client.rotate_domain_key(timeout=timeout), timeout)
 
     def renew_authorities(
         self, *, new_keys: bool | None = None, timeout: float | None = None
     ) -> admin.RenewAuthoritiesResponse:
         """Starts extending the region's two CA certificates, or replacing their keys."""
-        return self._run(lambda client: client.renew_authorities(new_keys=new_keys, timeout=timeout))
+        return self._run(lambda client: client.renew_authorities(new_keys=new_keys, timeout=timeout), timeout)
 
     def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
         """Describes the region's domain keys and CAs, and any rotation in progress."""
-        return self._run(lambda client: client.describe_rotation(timeout=timeout))
+        return self._run(lambda client: client.describe_rotation(timeout=timeout), timeout)
 
     def replay_revocation(
         self,
@@ -1552,7 +1639,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 event_id=event_id,
                 dry_run=dry_run,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
 
@@ -1572,12 +1660,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.create_user(
                 user_name=user_name, path=path, permissions_boundary=permissions_boundary, tags=tags, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> iam.GetUserResponse:
         """Describes a user, by default the caller."""
-        return self._run(lambda client: client.get_user(user_name=user_name, timeout=timeout))
+        return self._run(lambda client: client.get_user(user_name=user_name, timeout=timeout), timeout)
 
     def list_users(
         self,
@@ -1591,12 +1680,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_users(
                 path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_user(self, *, user_name: str, timeout: float | None = None) -> iam.DeleteUserResponse:
         """Deletes a user that has no access keys, policies or groups."""
-        return self._run(lambda client: client.delete_user(user_name=user_name, timeout=timeout))
+        return self._run(lambda client: client.delete_user(user_name=user_name, timeout=timeout), timeout)
 
     def update_user(
         self,
@@ -1610,14 +1700,15 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.update_user(
                 user_name=user_name, new_path=new_path, new_user_name=new_user_name, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def create_access_key(
         self, *, user_name: str | None = None, timeout: float | None = None
     ) -> iam.CreateAccessKeyResponse:
         """Creates an access key for a user. Its secret is shown only once."""
-        return self._run(lambda client: client.create_access_key(user_name=user_name, timeout=timeout))
+        return self._run(lambda client: client.create_access_key(user_name=user_name, timeout=timeout), timeout)
 
     def list_access_keys(
         self,
@@ -1631,7 +1722,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_access_keys(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def update_access_key(
@@ -1641,7 +1733,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.update_access_key(
                 access_key_id=access_key_id, status=status, user_name=user_name, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_access_key(
@@ -1649,14 +1742,17 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteAccessKeyResponse:
         """Deletes a user's access key. On return, no node accepts it."""
         return self._run(
-            lambda client: client.delete_access_key(access_key_id=access_key_id, user_name=user_name, timeout=timeout)
+            lambda client: client.delete_access_key(access_key_id=access_key_id, user_name=user_name, timeout=timeout),
+            timeout,
         )
 
     def get_access_key_last_used(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> iam.GetAccessKeyLastUsedResponse:
         """Returns when a user's access key was last used, and for which service."""
-        return self._run(lambda client: client.get_access_key_last_used(access_key_id=access_key_id, timeout=timeout))
+        return self._run(
+            lambda client: client.get_access_key_last_used(access_key_id=access_key_id, timeout=timeout), timeout
+        )
 
     def create_role(
         self,
@@ -1681,12 +1777,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 permissions_boundary=permissions_boundary,
                 tags=tags,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_role(self, *, role_name: str, timeout: float | None = None) -> iam.GetRoleResponse:
         """Describes a role, with its trust policy."""
-        return self._run(lambda client: client.get_role(role_name=role_name, timeout=timeout))
+        return self._run(lambda client: client.get_role(role_name=role_name, timeout=timeout), timeout)
 
     def list_roles(
         self,
@@ -1700,12 +1797,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_roles(
                 path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_role(self, *, role_name: str, timeout: float | None = None) -> iam.DeleteRoleResponse:
         """Deletes a role without policies or instance profiles, and revokes its sessions."""
-        return self._run(lambda client: client.delete_role(role_name=role_name, timeout=timeout))
+        return self._run(lambda client: client.delete_role(role_name=role_name, timeout=timeout), timeout)
 
     def update_role(
         self,
@@ -1719,7 +1817,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.update_role(
                 role_name=role_name, description=description, max_session_duration=max_session_duration, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def update_role_description(
@@ -1727,7 +1826,10 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.UpdateRoleDescriptionResponse:
         """Changes a role's description."""
         return self._run(
-            lambda client: client.update_role_description(role_name=role_name, description=description, timeout=timeout)
+            lambda client: client.update_role_description(
+                role_name=role_name, description=description, timeout=timeout
+            ),
+            timeout,
         )
 
     def update_assume_role_policy(
@@ -1737,21 +1839,23 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.update_assume_role_policy(
                 role_name=role_name, policy_document=policy_document, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def create_group(
         self, *, group_name: str, path: str | None = None, timeout: float | None = None
     ) -> iam.CreateGroupResponse:
         """Creates a group."""
-        return self._run(lambda client: client.create_group(group_name=group_name, path=path, timeout=timeout))
+        return self._run(lambda client: client.create_group(group_name=group_name, path=path, timeout=timeout), timeout)
 
     def get_group(
         self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.GetGroupResponse:
         """Describes a group, and lists its users (paginated)."""
         return self._run(
-            lambda client: client.get_group(group_name=group_name, marker=marker, max_items=max_items, timeout=timeout)
+            lambda client: client.get_group(group_name=group_name, marker=marker, max_items=max_items, timeout=timeout),
+            timeout,
         )
 
     def list_groups(
@@ -1766,7 +1870,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_groups(
                 path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def update_group(
@@ -1781,19 +1886,21 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.update_group(
                 group_name=group_name, new_path=new_path, new_group_name=new_group_name, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_group(self, *, group_name: str, timeout: float | None = None) -> iam.DeleteGroupResponse:
         """Deletes a group that has no users or policies."""
-        return self._run(lambda client: client.delete_group(group_name=group_name, timeout=timeout))
+        return self._run(lambda client: client.delete_group(group_name=group_name, timeout=timeout), timeout)
 
     def add_user_to_group(
         self, *, group_name: str, user_name: str, timeout: float | None = None
     ) -> iam.AddUserToGroupResponse:
         """Adds a user to a group."""
         return self._run(
-            lambda client: client.add_user_to_group(group_name=group_name, user_name=user_name, timeout=timeout)
+            lambda client: client.add_user_to_group(group_name=group_name, user_name=user_name, timeout=timeout),
+            timeout,
         )
 
     def remove_user_from_group(
@@ -1801,7 +1908,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.RemoveUserFromGroupResponse:
         """Removes a user from a group."""
         return self._run(
-            lambda client: client.remove_user_from_group(group_name=group_name, user_name=user_name, timeout=timeout)
+            lambda client: client.remove_user_from_group(group_name=group_name, user_name=user_name, timeout=timeout),
+            timeout,
         )
 
     def list_groups_for_user(
@@ -1811,7 +1919,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_groups_for_user(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def create_instance_profile(
@@ -1826,7 +1935,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.create_instance_profile(
                 instance_profile_name=instance_profile_name, path=path, tags=tags, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_instance_profile(
@@ -1834,7 +1944,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.GetInstanceProfileResponse:
         """Describes an instance profile, with its role."""
         return self._run(
-            lambda client: client.get_instance_profile(instance_profile_name=instance_profile_name, timeout=timeout)
+            lambda client: client.get_instance_profile(instance_profile_name=instance_profile_name, timeout=timeout),
+            timeout,
         )
 
     def list_instance_profiles(
@@ -1849,7 +1960,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_instance_profiles(
                 path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_instance_profiles_for_role(
@@ -1859,7 +1971,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_instance_profiles_for_role(
                 role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_instance_profile(
@@ -1867,7 +1980,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteInstanceProfileResponse:
         """Deletes an instance profile that has no role."""
         return self._run(
-            lambda client: client.delete_instance_profile(instance_profile_name=instance_profile_name, timeout=timeout)
+            lambda client: client.delete_instance_profile(instance_profile_name=instance_profile_name, timeout=timeout),
+            timeout,
         )
 
     def add_role_to_instance_profile(
@@ -1877,7 +1991,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.add_role_to_instance_profile(
                 instance_profile_name=instance_profile_name, role_name=role_name, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def remove_role_from_instance_profile(
@@ -1887,7 +2002,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.remove_role_from_instance_profile(
                 instance_profile_name=instance_profile_name, role_name=role_name, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def tag_instance_profile(
@@ -1897,7 +2013,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.tag_instance_profile(
                 instance_profile_name=instance_profile_name, tags=tags, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def untag_instance_profile(
@@ -1907,7 +2024,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.untag_instance_profile(
                 instance_profile_name=instance_profile_name, tag_keys=tag_keys, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_instance_profile_tags(
@@ -1922,7 +2040,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_instance_profile_tags(
                 instance_profile_name=instance_profile_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def put_user_policy(
@@ -1932,7 +2051,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.put_user_policy(
                 user_name=user_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_user_policy(
@@ -1940,7 +2060,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.GetUserPolicyResponse:
         """Returns a user's policy as a JSON string."""
         return self._run(
-            lambda client: client.get_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout)
+            lambda client: client.get_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout),
+            timeout,
         )
 
     def list_user_policies(
@@ -1950,7 +2071,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_user_policies(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_user_policy(
@@ -1958,7 +2080,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteUserPolicyResponse:
         """Removes a policy from a user."""
         return self._run(
-            lambda client: client.delete_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout)
+            lambda client: client.delete_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout),
+            timeout,
         )
 
     def put_role_policy(
@@ -1968,7 +2091,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.put_role_policy(
                 role_name=role_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_role_policy(
@@ -1976,7 +2100,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.GetRolePolicyResponse:
         """Returns a role's policy as a JSON string."""
         return self._run(
-            lambda client: client.get_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout)
+            lambda client: client.get_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout),
+            timeout,
         )
 
     def list_role_policies(
@@ -1986,7 +2111,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_role_policies(
                 role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_role_policy(
@@ -1994,7 +2120,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteRolePolicyResponse:
         """Removes a policy from a role."""
         return self._run(
-            lambda client: client.delete_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout)
+            lambda client: client.delete_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout),
+            timeout,
         )
 
     def put_group_policy(
@@ -2004,7 +2131,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.put_group_policy(
                 group_name=group_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_group_policy(
@@ -2012,7 +2140,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.GetGroupPolicyResponse:
         """Returns a group's policy as a JSON string."""
         return self._run(
-            lambda client: client.get_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
+            lambda client: client.get_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout),
+            timeout,
         )
 
     def list_group_policies(
@@ -2022,7 +2151,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_group_policies(
                 group_name=group_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_group_policy(
@@ -2030,7 +2160,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteGroupPolicyResponse:
         """Removes a policy from a group."""
         return self._run(
-            lambda client: client.delete_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
+            lambda client: client.delete_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout),
+            timeout,
         )
 
     def create_policy(
@@ -2052,12 +2183,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 description=description,
                 tags=tags,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_policy(self, *, policy_arn: str, timeout: float | None = None) -> iam.GetPolicyResponse:
         """Describes a managed policy, without its document."""
-        return self._run(lambda client: client.get_policy(policy_arn=policy_arn, timeout=timeout))
+        return self._run(lambda client: client.get_policy(policy_arn=policy_arn, timeout=timeout), timeout)
 
     def list_policies(
         self,
@@ -2080,12 +2212,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 marker=marker,
                 max_items=max_items,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def delete_policy(self, *, policy_arn: str, timeout: float | None = None) -> iam.DeletePolicyResponse:
         """Deletes a managed policy that is unused and has only its default version."""
-        return self._run(lambda client: client.delete_policy(policy_arn=policy_arn, timeout=timeout))
+        return self._run(lambda client: client.delete_policy(policy_arn=policy_arn, timeout=timeout), timeout)
 
     def create_policy_version(
         self, *, policy_arn: str, policy_document: str, set_as_default: bool | None = None, timeout: float | None = None
@@ -2094,7 +2227,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.create_policy_version(
                 policy_arn=policy_arn, policy_document=policy_document, set_as_default=set_as_default, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_policy_version(
@@ -2102,7 +2236,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.GetPolicyVersionResponse:
         """Returns a version of a managed policy, with its document."""
         return self._run(
-            lambda client: client.get_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout)
+            lambda client: client.get_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout),
+            timeout,
         )
 
     def list_policy_versions(
@@ -2112,7 +2247,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_policy_versions(
                 policy_arn=policy_arn, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def set_default_policy_version(
@@ -2122,7 +2258,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.set_default_policy_version(
                 policy_arn=policy_arn, version_id=version_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_policy_version(
@@ -2130,7 +2267,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeletePolicyVersionResponse:
         """Deletes a version of a managed policy, other than the default."""
         return self._run(
-            lambda client: client.delete_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout)
+            lambda client: client.delete_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout),
+            timeout,
         )
 
     def attach_user_policy(
@@ -2138,7 +2276,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.AttachUserPolicyResponse:
         """Attaches a managed policy to a user."""
         return self._run(
-            lambda client: client.attach_user_policy(user_name=user_name, policy_arn=policy_arn, timeout=timeout)
+            lambda client: client.attach_user_policy(user_name=user_name, policy_arn=policy_arn, timeout=timeout),
+            timeout,
         )
 
     def detach_user_policy(
@@ -2146,7 +2285,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DetachUserPolicyResponse:
         """Detaches a managed policy from a user."""
         return self._run(
-            lambda client: client.detach_user_policy(user_name=user_name, policy_arn=policy_arn, timeout=timeout)
+            lambda client: client.detach_user_policy(user_name=user_name, policy_arn=policy_arn, timeout=timeout),
+            timeout,
         )
 
     def list_attached_user_policies(
@@ -2162,7 +2302,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_attached_user_policies(
                 user_name=user_name, path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def attach_role_policy(
@@ -2170,7 +2311,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.AttachRolePolicyResponse:
         """Attaches a managed policy to a role."""
         return self._run(
-            lambda client: client.attach_role_policy(role_name=role_name, policy_arn=policy_arn, timeout=timeout)
+            lambda client: client.attach_role_policy(role_name=role_name, policy_arn=policy_arn, timeout=timeout),
+            timeout,
         )
 
     def detach_role_policy(
@@ -2178,7 +2320,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DetachRolePolicyResponse:
         """Detaches a managed policy from a role."""
         return self._run(
-            lambda client: client.detach_role_policy(role_name=role_name, policy_arn=policy_arn, timeout=timeout)
+            lambda client: client.detach_role_policy(role_name=role_name, policy_arn=policy_arn, timeout=timeout),
+            timeout,
         )
 
     def list_attached_role_policies(
@@ -2194,7 +2337,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_attached_role_policies(
                 role_name=role_name, path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def attach_group_policy(
@@ -2202,7 +2346,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.AttachGroupPolicyResponse:
         """Attaches a managed policy to a group."""
         return self._run(
-            lambda client: client.attach_group_policy(group_name=group_name, policy_arn=policy_arn, timeout=timeout)
+            lambda client: client.attach_group_policy(group_name=group_name, policy_arn=policy_arn, timeout=timeout),
+            timeout,
         )
 
     def detach_group_policy(
@@ -2210,7 +2355,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DetachGroupPolicyResponse:
         """Detaches a managed policy from a group."""
         return self._run(
-            lambda client: client.detach_group_policy(group_name=group_name, policy_arn=policy_arn, timeout=timeout)
+            lambda client: client.detach_group_policy(group_name=group_name, policy_arn=policy_arn, timeout=timeout),
+            timeout,
         )
 
     def list_attached_group_policies(
@@ -2226,7 +2372,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_attached_group_policies(
                 group_name=group_name, path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_entities_for_policy(
@@ -2250,7 +2397,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 marker=marker,
                 max_items=max_items,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def put_user_permissions_boundary(
@@ -2260,14 +2408,17 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.put_user_permissions_boundary(
                 user_name=user_name, permissions_boundary=permissions_boundary, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_user_permissions_boundary(
         self, *, user_name: str, timeout: float | None = None
     ) -> iam.DeleteUserPermissionsBoundaryResponse:
         """Removes a user's permissions boundary."""
-        return self._run(lambda client: client.delete_user_permissions_boundary(user_name=user_name, timeout=timeout))
+        return self._run(
+            lambda client: client.delete_user_permissions_boundary(user_name=user_name, timeout=timeout), timeout
+        )
 
     def put_role_permissions_boundary(
         self, *, role_name: str, permissions_boundary: str, timeout: float | None = None
@@ -2276,46 +2427,55 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.put_role_permissions_boundary(
                 role_name=role_name, permissions_boundary=permissions_boundary, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_role_permissions_boundary(
         self, *, role_name: str, timeout: float | None = None
     ) -> iam.DeleteRolePermissionsBoundaryResponse:
         """Removes a role's permissions boundary."""
-        return self._run(lambda client: client.delete_role_permissions_boundary(role_name=role_name, timeout=timeout))
+        return self._run(
+            lambda client: client.delete_role_permissions_boundary(role_name=role_name, timeout=timeout), timeout
+        )
 
     def tag_user(self, *, user_name: str, tags: Sequence[iam.Tag], timeout: float | None = None) -> iam.TagUserResponse:
         """Adds tags to a user, or replaces their values."""
-        return self._run(lambda client: client.tag_user(user_name=user_name, tags=tags, timeout=timeout))
+        return self._run(lambda client: client.tag_user(user_name=user_name, tags=tags, timeout=timeout), timeout)
 
     def untag_user(
         self, *, user_name: str, tag_keys: Sequence[str], timeout: float | None = None
     ) -> iam.UntagUserResponse:
         """Removes tags from a user."""
-        return self._run(lambda client: client.untag_user(user_name=user_name, tag_keys=tag_keys, timeout=timeout))
+        return self._run(
+            lambda client: client.untag_user(user_name=user_name, tag_keys=tag_keys, timeout=timeout), timeout
+        )
 
     def tag_role(self, *, role_name: str, tags: Sequence[iam.Tag], timeout: float | None = None) -> iam.TagRoleResponse:
         """Adds tags to a role, or replaces their values."""
-        return self._run(lambda client: client.tag_role(role_name=role_name, tags=tags, timeout=timeout))
+        return self._run(lambda client: client.tag_role(role_name=role_name, tags=tags, timeout=timeout), timeout)
 
     def untag_role(
         self, *, role_name: str, tag_keys: Sequence[str], timeout: float | None = None
     ) -> iam.UntagRoleResponse:
         """Removes tags from a role."""
-        return self._run(lambda client: client.untag_role(role_name=role_name, tag_keys=tag_keys, timeout=timeout))
+        return self._run(
+            lambda client: client.untag_role(role_name=role_name, tag_keys=tag_keys, timeout=timeout), timeout
+        )
 
     def tag_policy(
         self, *, policy_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
     ) -> iam.TagPolicyResponse:
         """Adds tags to a managed policy, or replaces their values."""
-        return self._run(lambda client: client.tag_policy(policy_arn=policy_arn, tags=tags, timeout=timeout))
+        return self._run(lambda client: client.tag_policy(policy_arn=policy_arn, tags=tags, timeout=timeout), timeout)
 
     def untag_policy(
         self, *, policy_arn: str, tag_keys: Sequence[str], timeout: float | None = None
     ) -> iam.UntagPolicyResponse:
         """Removes tags from a managed policy."""
-        return self._run(lambda client: client.untag_policy(policy_arn=policy_arn, tag_keys=tag_keys, timeout=timeout))
+        return self._run(
+            lambda client: client.untag_policy(policy_arn=policy_arn, tag_keys=tag_keys, timeout=timeout), timeout
+        )
 
     def list_user_tags(
         self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
@@ -2324,7 +2484,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_user_tags(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_role_tags(
@@ -2334,7 +2495,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_role_tags(
                 role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_policy_tags(
@@ -2344,7 +2506,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_policy_tags(
                 policy_arn=policy_arn, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def create_open_id_connect_provider(
@@ -2360,7 +2523,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.create_open_id_connect_provider(
                 url=url, client_id_list=client_id_list, thumbprint_list=thumbprint_list, tags=tags, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def get_open_id_connect_provider(
@@ -2370,12 +2534,13 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.get_open_id_connect_provider(
                 open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_open_id_connect_providers(self, *, timeout: float | None = None) -> iam.ListOpenIDConnectProvidersResponse:
         """Lists the account's OpenID Connect providers."""
-        return self._run(lambda client: client.list_open_id_connect_providers(timeout=timeout))
+        return self._run(lambda client: client.list_open_id_connect_providers(timeout=timeout), timeout)
 
     def delete_open_id_connect_provider(
         self, *, open_id_connect_provider_arn: str, timeout: float | None = None
@@ -2384,7 +2549,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.delete_open_id_connect_provider(
                 open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def add_client_id_to_open_id_connect_provider(
@@ -2394,7 +2560,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.add_client_id_to_open_id_connect_provider(
                 open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def remove_client_id_from_open_id_connect_provider(
@@ -2404,7 +2571,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.remove_client_id_from_open_id_connect_provider(
                 open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def update_open_id_connect_provider_thumbprint(
@@ -2416,7 +2584,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 open_id_connect_provider_arn=open_id_connect_provider_arn,
                 thumbprint_list=thumbprint_list,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def tag_open_id_connect_provider(
@@ -2426,7 +2595,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.tag_open_id_connect_provider(
                 open_id_connect_provider_arn=open_id_connect_provider_arn, tags=tags, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def untag_open_id_connect_provider(
@@ -2436,7 +2606,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.untag_open_id_connect_provider(
                 open_id_connect_provider_arn=open_id_connect_provider_arn, tag_keys=tag_keys, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_open_id_connect_provider_tags(
@@ -2454,7 +2625,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 marker=marker,
                 max_items=max_items,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def create_service_linked_role(
@@ -2464,14 +2636,17 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.create_service_linked_role(
                 aws_service_name=aws_service_name, description=description, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def delete_service_linked_role(
         self, *, role_name: str, timeout: float | None = None
     ) -> iam.DeleteServiceLinkedRoleResponse:
         """Revokes a service's access to the account, and its sessions."""
-        return self._run(lambda client: client.delete_service_linked_role(role_name=role_name, timeout=timeout))
+        return self._run(
+            lambda client: client.delete_service_linked_role(role_name=role_name, timeout=timeout), timeout
+        )
 
     def get_service_linked_role_deletion_status(
         self, *, deletion_task_id: str, timeout: float | None = None
@@ -2480,7 +2655,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.get_service_linked_role_deletion_status(
                 deletion_task_id=deletion_task_id, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_mfa_devices(
@@ -2495,7 +2671,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_mfa_devices(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_virtual_mfa_devices(
@@ -2510,7 +2687,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_virtual_mfa_devices(
                 assignment_status=assignment_status, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_ssh_public_keys(
@@ -2525,7 +2703,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_ssh_public_keys(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_signing_certificates(
@@ -2540,7 +2719,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_signing_certificates(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
+            ),
+            timeout,
         )
 
     def list_service_specific_credentials(
@@ -2562,7 +2742,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 marker=marker,
                 max_items=max_items,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def list_account_aliases(
@@ -2570,20 +2751,20 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.ListAccountAliasesResponse:
         """Returns an empty list: there are no account aliases."""
         return self._run(
-            lambda client: client.list_account_aliases(marker=marker, max_items=max_items, timeout=timeout)
+            lambda client: client.list_account_aliases(marker=marker, max_items=max_items, timeout=timeout), timeout
         )
 
     def get_login_profile(
         self, *, user_name: str | None = None, timeout: float | None = None
     ) -> iam.GetLoginProfileResponse:
         """Fails with NoSuchEntity: users have no passwords."""
-        return self._run(lambda client: client.get_login_profile(user_name=user_name, timeout=timeout))
+        return self._run(lambda client: client.get_login_profile(user_name=user_name, timeout=timeout), timeout)
 
     def delete_login_profile(
         self, *, user_name: str | None = None, timeout: float | None = None
     ) -> iam.DeleteLoginProfileResponse:
         """Fails with NoSuchEntity: users have no passwords."""
-        return self._run(lambda client: client.delete_login_profile(user_name=user_name, timeout=timeout))
+        return self._run(lambda client: client.delete_login_profile(user_name=user_name, timeout=timeout), timeout)
 
 
 class SyncStsOperations(BlockingMethods[StsOperations]):
@@ -2591,7 +2772,7 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
 
     def get_caller_identity(self, *, timeout: float | None = None) -> sts.GetCallerIdentityResponse:
         """Returns the account and principal of the caller's access key."""
-        return self._run(lambda client: client.get_caller_identity(timeout=timeout))
+        return self._run(lambda client: client.get_caller_identity(timeout=timeout), timeout)
 
     def assume_role(
         self,
@@ -2618,7 +2799,8 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
                 transitive_tag_keys=transitive_tag_keys,
                 external_id=external_id,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def assume_role_with_web_identity(
@@ -2642,14 +2824,17 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
                 policy=policy,
                 duration_seconds=duration_seconds,
                 timeout=timeout,
-            )
+            ),
+            timeout,
         )
 
     def get_session_token(
         self, *, duration_seconds: int | None = None, timeout: float | None = None
     ) -> sts.GetSessionTokenResponse:
         """Returns temporary credentials with the caller's own permissions, except for IAM."""
-        return self._run(lambda client: client.get_session_token(duration_seconds=duration_seconds, timeout=timeout))
+        return self._run(
+            lambda client: client.get_session_token(duration_seconds=duration_seconds, timeout=timeout), timeout
+        )
 
 
 class SyncEnvelopeMethods:
@@ -2670,6 +2855,8 @@ class SyncEnvelopeMethods:
         progress: Progress | None = None,
     ) -> EnvelopeResult:
         """Encrypts a binary file of any size under a new data key, in constant memory.
+
+        `KeyClient` also takes async files, and the byte streams of asyncio, trio and anyio.
 
         The output is an AWS Encryption SDK message (format version 2). `plaintext_bytes` is the file's length, if
         known. A different length raises `EnvelopeError`, and only messages of known length use the `data_key_cache`.
@@ -2706,7 +2893,8 @@ class SyncEnvelopeMethods:
         Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
         encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A
         frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
-        errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions.
+        errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions. An alias
+        stands for the key that it names now, and needs no further permission.
         """
         call = BlockingCall()
         return self._runner.run(
@@ -2731,7 +2919,7 @@ class SyncEnvelopeMethods:
     ) -> str:
         """Encrypts bytes into one Base64 string that includes the encrypted data key, for a column or a variable.
 
-        A `str` is encoded as UTF-8. `decrypt_text` always returns bytes.
+        A `str` is encoded as UTF-8, and another buffer gives its bytes. `decrypt_text` always returns bytes.
         """
         return self._runner.run(
             lambda client: client.encrypt_text(
@@ -2740,9 +2928,12 @@ class SyncEnvelopeMethods:
         )
 
     def decrypt_text(
-        self, text: str, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
+        self, text: str | bytes, *, key_id: str | None = None, encryption_context: Mapping[str, str] | None = None
     ) -> bytes:
-        """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
+        """Decrypts a string from `encrypt_text`, also as bytes or with whitespace around it.
+
+        The other arguments and the errors are those of `decrypt_stream`.
+        """
         return self._runner.run(
             lambda client: client.decrypt_text(text=text, key_id=key_id, encryption_context=encryption_context)
         )

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from keycluster.cluster.dialling.clock import monotonic
+
 PLATFORM: str = sys.platform
 """For messages, and for rejecting server commands. Tests replace it."""
 
@@ -27,13 +29,25 @@ def machine_seconds() -> float:
     """Reads a monotonic clock that keeps counting while the machine is suspended."""
     if hasattr(time, "clock_gettime"):  # On macOS, CLOCK_MONOTONIC counts suspend; on Linux only CLOCK_BOOTTIME does.
         return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-    return time.monotonic()  # On Windows it counts suspend.
+    return monotonic()  # On Windows it counts suspend.
 
 
 def after_fork(callback: Callable[[], None]) -> None:
     """Calls `callback` in the child process after every fork. Windows has no fork."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=callback)
+
+
+_forks: list[None] = []
+after_fork(lambda: _forks.append(None))
+
+
+def process_identity() -> tuple[int, int]:
+    """Returns a value that differs from that of all ancestors.
+
+    The process id alone may be reused. A count of forks alone misses those that skip Python's hooks, as uWSGI's do.
+    """
+    return os.getpid(), len(_forks)
 
 
 def disable_core_dumps() -> None:

@@ -77,7 +77,8 @@ def _method(method: ast.AsyncFunctionDef, source: str, run: str, types: str) -> 
     passed = ", ".join(
         f"{name}=call.{name}({name})" if _is_forwarded(name, names) else f"{name}={name}" for name in names
     )
-    body = f"return {run}(lambda client: client.{method.name}({passed}))"
+    timeout = ", timeout" if "timeout" in names else ""
+    body = f"return {run}(lambda client: client.{method.name}({passed}){timeout})"
     if any(_is_forwarded(name, names) for name in names):
         body = f"call = BlockingCall()\n        {body[:-1]}, call)"
     docstring = method.body[0]

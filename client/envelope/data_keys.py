@@ -3,11 +3,14 @@
 Messages that share a data key still have different message keys, derived from the data key and the message id
 (keys.py). An entry serves one client, one KMS key as the caller names it, and one encryption context. Entries for
 encryption are never used for decryption. AWS's data key caching has the same rules.
+
+Concurrent misses share one request, as far as that data key's limits allow.
 """
 
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
@@ -15,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 
 from keycluster.client.envelope.format import Suite, encode_context
+from keycluster.client.errors import KeyclusterError
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -68,14 +72,39 @@ class DataKey:
 
 
 @dataclass(slots=True)
+class _Allowance:
+    """The remaining use of one data key. It counts from the request, so the calls that share that are limited too."""
+
+    ends: float
+    uses_left: float
+    bytes_left: int
+
+    def take(self, now: float, plaintext_bytes: int) -> bool:
+        """Counts one message, or returns False if it would exceed a limit."""
+        if now >= self.ends or self.uses_left < 1 or self.bytes_left < plaintext_bytes:
+            return False
+        self.uses_left -= 1
+        self.bytes_left -= plaintext_bytes
+        return True
+
+
+@dataclass(slots=True)
 class _CacheEntry:
     secret: bytearray = field(repr=False)
     """The plaintext data key, in a bytearray so that it can be overwritten."""
-    ends: float
-    data_key: DataKey | None = None
-    """The data key without its plaintext. None in entries for decryption."""
-    uses_left: int = 0
-    bytes_left: int = 0
+    data_key: DataKey
+    """The data key without its plaintext."""
+    allowance: _Allowance
+
+
+@dataclass(slots=True)
+class _Request:
+    """A request for a data key that is in flight."""
+
+    allowance: _Allowance
+    done: anyio.Event = field(default_factory=anyio.Event)
+    outcome: DataKey | KeyclusterError | None = None
+    """It stays None if the call that made the request is cancelled."""
 
 
 class DataKeyCache:
@@ -89,6 +118,7 @@ class DataKeyCache:
         self._limits = limits
         self._now = now
         self._entries: OrderedDict[tuple[object, ...], _CacheEntry] = OrderedDict()  # The least recently used first.
+        self._requests: dict[tuple[object, ...], _Request] = {}
 
     async def to_encrypt(
         self,
@@ -103,45 +133,69 @@ class DataKeyCache:
         if plaintext_bytes is None or plaintext_bytes > self._limits.bytes_max:
             return await ask()
         place = ("encrypt", key_id, suite, _digest(context))
-        entry = self._find(place)
-        if entry is None or entry.data_key is None or entry.uses_left < 1 or entry.bytes_left < plaintext_bytes:
-            ends = self._now() + self._limits.seconds_max  # The key may be disabled while the response is in flight.
-            data_key = await ask()
-            entry = _CacheEntry(
-                bytearray(data_key.plaintext),
-                ends,
-                replace(data_key, plaintext=b""),
-                self._limits.uses_max,
-                self._limits.bytes_max,
-            )
-            self._keep(place, entry)
-        else:
-            data_key = replace(entry.data_key, plaintext=bytes(entry.secret))
-        entry.uses_left -= 1
-        entry.bytes_left -= plaintext_bytes
-        return data_key
+        return await self._get(place, ask, self._limits.uses_max, plaintext_bytes)
 
     async def to_decrypt(
-        self, ask: Callable[[], Awaitable[bytes]], *, key_arn: str, ciphertext: bytes, context: Mapping[str, str]
+        self,
+        ask: Callable[[], Awaitable[bytes]],
+        *,
+        key_arn: str,
+        ciphertext: bytes,
+        context: Mapping[str, str],
+        alias: str | None = None,
     ) -> bytes:
-        """Returns the plaintext of a message's data key, from the cache or else from `ask`."""
+        """Returns the plaintext of a message's data key, from the cache or else from `ask`.
+
+        `alias` is the caller's name for the key. A hit must not skip the region's check that it names this one.
+        """
         if not self._limits.for_decryption:
             return await ask()
-        place = ("decrypt", key_arn, sha256(ciphertext).digest(), _digest(context))
-        entry = self._find(place)
-        if entry is not None:
-            return bytes(entry.secret)
-        ends = self._now() + self._limits.seconds_max
-        plaintext = await ask()
-        self._keep(place, _CacheEntry(bytearray(plaintext), ends))
-        return plaintext
 
-    def _find(self, place: tuple[object, ...]) -> _CacheEntry | None:
-        entry = self._entries.get(place)
-        if entry is None or self._now() >= entry.ends:
-            return None
-        self._entries.move_to_end(place)
-        return entry
+        async def decrypt() -> DataKey:
+            return DataKey(await ask(), b"", key_arn, {}, None)
+
+        place = ("decrypt", key_arn, alias, sha256(ciphertext).digest(), _digest(context))
+        return (await self._get(place, decrypt, math.inf, 0)).plaintext
+
+    async def _get(
+        self, place: tuple[object, ...], ask: Callable[[], Awaitable[DataKey]], uses_max: float, plaintext_bytes: int
+    ) -> DataKey:
+        while True:
+            entry, request, now = self._entries.get(place), self._requests.get(place), self._now()
+            if entry is not None and entry.allowance.take(now, plaintext_bytes):
+                self._entries.move_to_end(place)
+                return replace(entry.data_key, plaintext=bytes(entry.secret))
+            if request is None or not request.allowance.take(now, plaintext_bytes):
+                # The lifetime starts now, because the key may be disabled while the response is in flight.
+                left = _Allowance(
+                    now + self._limits.seconds_max, uses_max - 1, self._limits.bytes_max - plaintext_bytes
+                )
+                return await self._request(place, ask, left)
+            await request.done.wait()
+            if isinstance(request.outcome, KeyclusterError):  # Asking in turn would add up the callers' timeouts.
+                raise deepcopy(request.outcome)
+            if request.outcome is not None:
+                return request.outcome
+
+    async def _request(
+        self, place: tuple[object, ...], ask: Callable[[], Awaitable[DataKey]], allowance: _Allowance
+    ) -> DataKey:
+        request = self._requests[place] = _Request(allowance)
+        try:
+            data_key = request.outcome = await ask()
+        except KeyclusterError as error:
+            request.outcome = deepcopy(error)  # Each caller adds its own notes.
+            raise
+        else:
+            if self._requests.get(place) is request:  # Otherwise it is used up, or the cache has been cleared.
+                self._keep(
+                    place, _CacheEntry(bytearray(data_key.plaintext), replace(data_key, plaintext=b""), allowance)
+                )
+            return data_key
+        finally:
+            if self._requests.get(place) is request:
+                del self._requests[place]
+            request.done.set()
 
     def _keep(self, place: tuple[object, ...], entry: _CacheEntry) -> None:
         self._drop(place)
@@ -159,11 +213,12 @@ class DataKeyCache:
         while True:
             await anyio.sleep(max(self._limits.seconds_max, PAUSE_SECONDS_MIN))
             now = self._now()
-            for place in [place for place, entry in self._entries.items() if now >= entry.ends]:
+            for place in [place for place, entry in self._entries.items() if now >= entry.allowance.ends]:
                 self._drop(place)
 
     def clear(self) -> None:
         """Overwrites and removes all data keys."""
+        self._requests.clear()
         for place in list(self._entries):
             self._drop(place)
 

@@ -1,11 +1,15 @@
-"""Reads and writes binary files: blocking files in a worker thread, async files directly."""
+"""Reads and writes files and byte streams: blocking ones in a worker thread, async ones directly."""
 
 import inspect
 import io
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeVar, cast
+from contextlib import suppress
+from typing import Any, Literal, Protocol, TypeVar, cast
 
 import anyio.to_thread
+from anyio.abc import ByteReceiveStream, ByteSendStream, ObjectReceiveStream, ObjectSendStream
+
+from keycluster.client.calls import to_bytes
 
 T = TypeVar("T")
 
@@ -34,11 +38,74 @@ class AsyncSink(Protocol):
     async def write(self, content: Any, /) -> int | None: ...
 
 
-class FileAdapter:
-    """Gives blocking and async files one interface. It never closes the file."""
+class TrioSource(Protocol):
+    async def receive_some(self, max_bytes: int, /) -> bytes | bytearray: ...
 
-    def __init__(self, file: Source | AsyncSource | Sink | AsyncSink, method: str) -> None:
-        self._call: Callable[..., Any] = getattr(file, method)
+
+class TrioSink(Protocol):
+    async def send_all(self, content: bytes, /) -> None: ...
+
+
+class AnyioSource(Protocol):
+    async def receive(self) -> bytes: ...
+
+
+class AnyioSink(Protocol):
+    async def send(self, content: bytes, /) -> None: ...
+
+
+AnySource = Source | AsyncSource | TrioSource | AnyioSource
+AnySink = Sink | AsyncSink | TrioSink | AnyioSink
+"""asyncio's `StreamReader` is an `AsyncSource`, and its `StreamWriter` has the signature of a `Sink`."""
+
+
+def _reader(source: Any) -> Callable[[int], Any]:
+    async def from_trio(count: int) -> Any:
+        return await source.receive_some(count)
+
+    async def from_anyio(_count: int) -> Any:
+        with suppress(anyio.EndOfStream):
+            while True:
+                if content := _bytes_of(await source.receive()):  # An empty item doesn't end such a stream.
+                    return content
+        return b""
+
+    if hasattr(source, "read"):
+        return cast("Callable[[int], Any]", source.read)
+    if hasattr(source, "receive_some"):
+        return from_trio
+    if isinstance(source, ByteReceiveStream | ObjectReceiveStream):
+        return from_anyio
+    raise TypeError(f"the source must be a binary file or a byte stream, not {type(source).__name__}")
+
+
+def _writer(sink: Any) -> Callable[[memoryview], Any]:
+    async def to_asyncio(content: memoryview) -> None:
+        # Its `write` isn't thread-safe, and without `drain` it would buffer the whole message.
+        sink.write(bytes(content))
+        await sink.drain()
+
+    async def to_trio(content: memoryview) -> None:
+        await sink.send_all(content)
+
+    async def to_anyio(content: memoryview) -> None:
+        await sink.send(bytes(content))
+
+    if hasattr(sink, "write"):
+        drains = inspect.iscoroutinefunction(getattr(sink, "drain", None))
+        return to_asyncio if drains and not inspect.iscoroutinefunction(sink.write) else sink.write
+    if hasattr(sink, "send_all"):
+        return to_trio
+    if isinstance(sink, ByteSendStream | ObjectSendStream):
+        return to_anyio
+    raise TypeError(f"the sink must be a binary file or a byte stream, not {type(sink).__name__}")
+
+
+class FileAdapter:
+    """Gives files and streams, blocking and async, one interface. It never closes them."""
+
+    def __init__(self, file: AnySource | AnySink, method: Literal["read", "write"]) -> None:
+        self._call: Callable[..., Any] = _reader(file) if method == "read" else _writer(file)
         self.is_async = inspect.iscoroutinefunction(self._call)
 
     def read_blocking(self, count: int) -> bytes:
@@ -63,9 +130,9 @@ class FileAdapter:
 
 
 def _bytes_of(answer: object) -> bytes:
-    if not isinstance(answer, bytes):
+    if answer is None or isinstance(answer, str):
         raise TypeError(f"read() returned {type(answer).__name__}: open the file in binary, blocking mode")
-    return answer
+    return to_bytes("the source's data", answer)
 
 
 def _taken(answer: object, offered: int) -> int:

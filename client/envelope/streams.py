@@ -10,10 +10,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Protocol
 
+from keycluster.client.calls import to_bytes
 from keycluster.client.envelope.data_keys import DataKey, DataKeyCache
 from keycluster.client.envelope.decryptor import BodyReader, HeaderReader
 from keycluster.client.envelope.encryptor import MessageEncryptor
-from keycluster.client.envelope.files import AsyncSink, AsyncSource, FileAdapter, Sink, Source, in_thread
+from keycluster.client.envelope.files import AnySink, AnySource, FileAdapter, in_thread
 from keycluster.client.envelope.format import (
     FRAME_BYTES_DEFAULT,
     FRAME_BYTES_MAX_DEFAULT,
@@ -37,7 +38,7 @@ from keycluster.client.errors import (
     NodeNotTrusted,
     NodesUnreachable,
 )
-from keycluster.client.related_keys import are_related
+from keycluster.client.related_keys import are_related, is_alias
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
 PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
@@ -61,8 +62,8 @@ class DataKeys(Protocol):
 
 async def encrypt_stream(
     keys: DataKeys,
-    source: Source | AsyncSource,
-    sink: Sink | AsyncSink,
+    source: AnySource,
+    sink: AnySink,
     *,
     key_id: str,
     encryption_context: Mapping[str, str] | None = None,
@@ -108,8 +109,8 @@ async def encrypt_stream(
 
 async def decrypt_stream(
     keys: DataKeys,
-    source: Source | AsyncSource,
-    sink: Sink | AsyncSink,
+    source: AnySource,
+    sink: AnySink,
     *,
     key_id: str | None = None,
     encryption_context: Mapping[str, str] | None = None,
@@ -151,6 +152,7 @@ async def encrypt_text(
     environment: ClientEnvironment = REAL,
 ) -> str:
     """Encrypts `plaintext` into a message like `encrypt_stream`'s, and returns it as Base64."""
+    plaintext = to_bytes("plaintext", plaintext)
     context = _own_context(encryption_context)
     encryptor, _ = await _start_message(
         keys,
@@ -168,7 +170,7 @@ async def encrypt_text(
 
 async def decrypt_text(
     keys: DataKeys,
-    text: str,
+    text: str | bytes,
     *,
     key_id: str | None = None,
     encryption_context: Mapping[str, str] | None = None,
@@ -176,11 +178,12 @@ async def decrypt_text(
     regions: RegionList[DataKeys] | None = None,
 ) -> bytes:
     """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
+    encoded = (text.encode("ascii", "replace") if isinstance(text, str) else to_bytes("text", text)).strip()
     try:
-        message = base64.b64decode(text, validate=True)
+        message = base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
         raise EnvelopeError("the text is not Base64") from None
-    if base64.b64encode(message).decode() != text:  # The signature can't tell two encodings of one message apart.
+    if base64.b64encode(message) != encoded:  # The signature can't tell two encodings of one message apart.
         raise EnvelopeError("the text is not Base64 in canonical form")
     reader = HeaderReader()
     header = reader.feed(message)
@@ -337,19 +340,21 @@ async def _unwrap(
     """Returns the first data key that a region decrypts, with its KMS key's ARN there, or raises the first error.
 
     Each encrypted data key must decrypt under the KMS key that the message names for it, or under a related key.
+    An alias goes to the region, which checks it against that key. Resolving it here would need kms:DescribeKey.
     """
     failures: list[tuple[str, Exception]] = []
-    context, candidates = {**header.context, **unwritten}, _candidates(header, key_id)
+    alias = key_id if key_id is not None and is_alias(key_id) else None
+    context, candidates = {**header.context, **unwritten}, _candidates(header, None if alias else key_id)
     for region, client in regions.in_order():
         for named, blob in candidates:
             arn = regions.arn_to_ask(region, named)
             if arn is None:
                 continue
-            ask = partial(_open_data_key, client, arn, blob, context)
+            ask = partial(_open_data_key, client, arn, alias, blob, context)
             try:
                 if cache is None:
                     return await ask(), arn
-                return await cache.to_decrypt(ask, key_arn=arn, ciphertext=blob, context=context), arn
+                return await cache.to_decrypt(ask, key_arn=arn, alias=alias, ciphertext=blob, context=context), arn
             except KmsError as refusal:
                 failures.append((arn, refusal))
             except (DeadlineExceeded, NodesUnreachable, NodeNotTrusted) as error:
@@ -370,8 +375,8 @@ async def _unwrap(
     raise first
 
 
-async def _open_data_key(keys: DataKeys, arn: str, blob: bytes, context: dict[str, str]) -> bytes:
-    opened = await keys.decrypt(ciphertext_blob=blob, encryption_context=context or None, key_id=arn)
+async def _open_data_key(keys: DataKeys, arn: str, alias: str | None, blob: bytes, context: dict[str, str]) -> bytes:
+    opened = await keys.decrypt(ciphertext_blob=blob, encryption_context=context or None, key_id=alias or arn)
     if opened.key_id != arn and not are_related(opened.key_id, arn):
         raise EnvelopeError(f"the data key was decrypted under {opened.key_id}, not {arn}")
     return opened.plaintext

@@ -11,7 +11,6 @@ import ipaddress
 import os
 import socket
 import threading
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -21,6 +20,7 @@ from typing import Final, Protocol
 import msgspec
 
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.dialling.clock import monotonic
 
 LOOKUP_S_MAX: Final = 30.0
 """Enough for glibc, which tries up to three name servers twice, for 5 s each."""
@@ -74,7 +74,7 @@ class _Lookup:
         """Polls, which works on every event loop, and leaves the thread no reference to one that may have closed."""
         backoff = Backoff(first_s=POLL_S_MIN, longest_s=POLL_S_MAX)
         with _timeouts_stopped():
-            while not self.done.is_set() and time.monotonic() < deadline:
+            while not self.done.is_set() and monotonic() < deadline:
                 await sleep(backoff.take())
 
 
@@ -94,6 +94,7 @@ class Resolver:
         self._lookups: dict[str, _Lookup] = {}
         self._save: Callable[[bytes], None] | None = None
         self._is_saved = True
+        self._process = os.getpid()
 
     def restore(self, saved: bytes, save: Callable[[bytes], None] | None = None) -> None:
         """Loads the addresses that an earlier process passed to its `save`. Ignores damaged content.
@@ -119,7 +120,7 @@ class Resolver:
         """Waits for the first lookup of a host with restored addresses, for callers that can't try again later."""
         if host in self._inherited:
             lookup = self._start(host)
-            await lookup.wait(time.monotonic() + LOOKUP_S_MAX, sleep)
+            await lookup.wait(monotonic() + LOOKUP_S_MAX, sleep)
 
     def is_pending(self, host: str) -> bool:
         """Whether the host has no address yet, and a lookup is in flight."""
@@ -130,13 +131,15 @@ class Resolver:
         if _is_ip_address(host):
             return (host,)
         lookup = self._start(host)
-        lookup.done.wait(min(timeout_s, lookup.deadline - time.monotonic()))
+        lookup.done.wait(min(timeout_s, lookup.deadline - monotonic()))
         return self._result(host, lookup)
 
     def _start(self, host: str) -> _Lookup:
+        if self._process != os.getpid():  # A fork that skips Python's hooks, as uWSGI's does.
+            self.forget_threads()
         with self._lock:
             if host not in self._lookups and len(self._lookups) < LOOKUPS_MAX:
-                lookup = _Lookup(time.monotonic() + (PATIENCE_S if host in self._known else LOOKUP_S_MAX))
+                lookup = _Lookup(monotonic() + (PATIENCE_S if host in self._known else LOOKUP_S_MAX))
                 with suppress(RuntimeError):  # The process can't start any more threads.
                     threading.Thread(target=self._look_up, args=(host, lookup), name="lookup", daemon=True).start()
                     self._lookups[host] = lookup
@@ -159,7 +162,7 @@ class Resolver:
             lookup.errno = getattr(error, "errno", None) or socket.EAI_NONAME
         finally:
             with self._lock:
-                del self._lookups[host]
+                self._lookups.pop(host, None)
                 self._inherited.discard(host)
             lookup.done.set()
         self._save_changes()
@@ -187,14 +190,14 @@ class Resolver:
 
 @contextmanager
 def _timeouts_stopped() -> Iterator[None]:
-    timeouts, began = _TIMEOUTS.get(), time.monotonic()
+    timeouts, began = _TIMEOUTS.get(), monotonic()
     for timeout in timeouts:
         timeout.deadline += LOOKUP_S_MAX
     try:
         yield
     finally:
         for timeout in timeouts:
-            timeout.deadline -= LOOKUP_S_MAX - (time.monotonic() - began)
+            timeout.deadline -= LOOKUP_S_MAX - (monotonic() - began)
 
 
 def _is_ip_address(host: str) -> bool:

@@ -101,3 +101,12 @@ def test_addresses_are_split_or_refused(text: str) -> None:
         return
     assert host
     assert 0 < port < 65_536
+
+
+def test_a_misspelt_key_gets_one_warning(tmp_path, caplog):
+    (tmp_path / "endpoints.json").write_text(json.dumps(FILE | {"RoleArn": "hidden"}))
+    for _ in range(2):
+        read_endpoints(tmp_path)
+    assert caplog.messages == [
+        f"{tmp_path}/endpoints.json: the unknown key 'RoleArn' is ignored; did you mean 'role_arn'?"
+    ]

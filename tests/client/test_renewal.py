@@ -3,7 +3,6 @@
 import asyncio
 import json
 import logging
-from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
@@ -22,7 +21,7 @@ from keycluster import (
 from keycluster.client import renewal
 from keycluster.client.environment import REAL
 from keycluster.cluster.wire.frames import Refused
-from tests.support.client.fake_region import SECRET, drop, echo, hold
+from tests.support.client.fake_region import REGION, SECRET, drop, echo, hold
 from tests.support.waiting import until
 
 STARTING = Refused("KeyUnavailableException", "starting", True)
@@ -247,31 +246,74 @@ def test_a_login_with_a_token_leaves_a_silent_node(run, region_of, tmp_path):
     run(main)
 
 
-@pytest.mark.parametrize("fault", ["refusal", "claims"])
-def test_a_stale_client_waits_for_the_files_key_in_an_outage(run, region_of, clock, tmp_path, monkeypatch, fault):
-    monkeypatch.setattr(renewal, "PATIENCE_SECONDS", 0.05)
+def write_file(folder, region, key="old", ports=None):
+    ports = ports or {node.node: node.port for node in region.nodes}
+    nodes = [{"id": name, "az": "a", "native": f"127.0.0.1:{port}"} for name, port in ports.items()]
+    content = {"regions": {REGION: {"nodes": nodes}}, "ca_file": region.authority.file}
+    (folder / "next").write_text(json.dumps(content | {"access_key_id": key, "secret_access_key": SECRET}))
+    (folder / "next").rename(folder / "endpoints.json")
 
-    def write(key):
-        content = {"regions": {"r": {"nodes": []}}, "ca_file": "", "access_key_id": key, "secret_access_key": SECRET}
-        (tmp_path / "endpoints.json").write_text(json.dumps(content))
+
+def test_a_client_reads_its_file_at_opening(run, region_of, tmp_path):
+    async def main():
+        async with region_of(1) as region:
+            write_file(tmp_path, region)
+            client = KeyClient.from_endpoints(tmp_path, discover_nodes=False)
+            write_file(tmp_path, region, "new")
+            async with client:
+                await client.create_key()
+            assert region.nodes[0].senders == ["new"]
+
+    run(main)
+
+
+@pytest.mark.parametrize("fault", ["refusal", "claims"])
+def test_an_outage_only_delays_the_files_key(run, region_of, tmp_path, monkeypatch, fault):
+    monkeypatch.setattr(renewal, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(renewal, "CHECK_SECONDS", 1_000)
 
     async def main():
         async with region_of(1) as region:
-            write("old")
-            endpoints = region.endpoints(credentials=read_endpoints(tmp_path).credentials)
-            write("new")
-            clock.skipped, [node] = 100, region.nodes
+            write_file(tmp_path, region)
+            client, [node] = KeyClient.from_endpoints(tmp_path, discover_nodes=False), region.nodes
+            write_file(tmp_path, region, "new")
             healthy, faults = getattr(node, fault), {"refusal": STARTING, "claims": ("another", "node")}
             setattr(node, fault, faults[fault])
-            client = KeyClient(endpoints, discover_nodes=False, environment=replace(REAL, machine_seconds=clock))
             await client._open(connect=False)
-            with pytest.raises(errors.NodesUnreachable, match="gave no credentials"):
-                await client.create_key(timeout=0.2)
             await until(lambda: client._region._failure)
             setattr(node, fault, healthy)
-            await client.create_key()
+            await switched(client, "new")
             await client.aclose()
-            assert node.senders == ["new"]
+
+    run(main)
+
+
+@pytest.mark.parametrize("name", ["node-1", "node-2"], ids=["moved", "replaced"])
+def test_a_client_follows_the_files_addresses(run, region_of, clock, tmp_path, name):
+    async def main():
+        async with region_of(2) as region:
+            old, new = region.nodes
+            new.claims = REGION, name
+            write_file(tmp_path, region, ports={"node-1": old.port})
+            async with KeyClient.from_endpoints(tmp_path, discover_nodes=False) as client:
+                old.stop()
+                write_file(tmp_path, region, ports={name: new.port})
+                await client.create_key()
+                assert new.senders == ["old"]
+                write_file(tmp_path, region, "new", ports={name: old.port})  # A wrong address breaks nothing.
+                await switched(client, "new")
+                await client.create_key()
+
+    run(main)
+
+
+def test_nodes_that_the_program_has_chosen_stay(run, region_of, tmp_path):
+    async def main():
+        async with region_of(2) as region:
+            write_file(tmp_path, region)
+            endpoints = read_endpoints(tmp_path)
+            async with KeyClient(replace(endpoints, nodes=endpoints.nodes[:1]), discover_nodes=False) as client:
+                assert len(client.statistics()) == 1
 
     run(main)
 
@@ -310,12 +352,12 @@ class Hanging(Source):
 
 
 @pytest.mark.parametrize("source", [Source(errors.NodesUnreachable("away")), Hanging()], ids=["fails", "hangs"])
-def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of, clock, monkeypatch, source):
+def test_an_opening_client_uses_its_key_if_the_new_source_stays_away(run, region_of, clock, monkeypatch, source):
     class Moved(Source):
         async def _reload(self):
             return source
 
-    monkeypatch.setattr(renewal, "STALE_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(renewal, "OPENING_SECONDS_MAX", 0.2)
 
     async def main():
         async with region_of(1) as region:
@@ -329,23 +371,17 @@ def test_a_stale_client_uses_its_key_if_the_new_source_stays_away(run, region_of
 
 
 @pytest.mark.slow
-def test_short_lived_clients_share_one_wait_for_a_source_that_hangs(run, region_of, clock, monkeypatch):
+def test_a_source_that_hangs_leaves_time_for_a_short_call(run, region_of):
     class Moved(Source):
         async def _reload(self):
             return Hanging()
 
-    monkeypatch.setattr(renewal, "STALE_SECONDS_MAX", 1.5)
-
     async def main():
         async with region_of(1) as region:
-            endpoints = region.endpoints(credentials=Credentials("old", SECRET).renewed_by(Moved()))
-            clock.skipped = 100
-            for _ in range(3):
-                with suppress(errors.NodesUnreachable):
-                    async with KeyClient(
-                        endpoints, timeout=1, environment=replace(REAL, machine_seconds=clock)
-                    ) as client:
-                        await client.create_key()
+            client = KeyClient(region.endpoints(credentials=Credentials("old", SECRET).renewed_by(Moved())))
+            await client._open(connect=False)
+            await client.create_key(timeout=2)
+            await client.aclose()
             assert set(region.nodes[0].senders) == {"old"}
 
     run(main)

@@ -153,8 +153,8 @@ def test_a_running_client_follows_the_files_role_and_outlasts_a_damaged_file(use
         assert is_called("second")
 
 
-def test_a_later_client_does_not_return_to_the_key_that_a_role_has_replaced(user, monkeypatch):
-    """A forked worker is such a client. Either its parent has followed the file, or the last read is stale."""
+def test_a_later_client_does_not_return_to_the_key_that_a_role_has_replaced(user):
+    """A forked worker is such a client."""
     endpoints, reopened = read(user.file), KeyClient.from_endpoints(user.file)
 
     async def caller(client):
@@ -163,15 +163,13 @@ def test_a_later_client_does_not_return_to_the_key_that_a_role_has_replaced(user
 
     assert asyncio.run(caller(reopened)) == user.arn
     write(user.file, json.dumps(json.loads(user.file.read_text()) | {"role_arn": user.role()}))
-    with monkeypatch.context() as impatient:
-        impatient.setattr(renewal, "CHECK_SECONDS", 1e-3)
-        assert "assumed-role" in asyncio.run(caller(KeyClient(endpoints)))
-        assert "assumed-role" in asyncio.run(caller(reopened))
+    assert "assumed-role" in asyncio.run(caller(KeyClient(endpoints)))
+    assert "assumed-role" in asyncio.run(caller(reopened))
     user.file.unlink()
     assert "assumed-role" in asyncio.run(caller(KeyClient(endpoints)))
 
 
-def test_a_later_client_forgets_content_that_the_file_had_briefly(user, monkeypatch):
+def test_a_later_client_forgets_content_that_the_file_had_briefly(user):
     bare = user.file.read_text()
     write(user.file, limited := json.dumps(json.loads(bare) | {"role_arn": user.role()}))
     endpoints = read(user.file)
@@ -179,12 +177,11 @@ def test_a_later_client_forgets_content_that_the_file_had_briefly(user, monkeypa
     async def run():
         async with KeyClient(endpoints) as running:
             write(user.file, bare)
-            with monkeypatch.context() as impatient:
-                impatient.setattr(endpoints.credentials._following, "checked_at", -1e9)
-                async with KeyClient(endpoints) as brief:
-                    assert (await brief.sts.get_caller_identity()).arn == user.arn
+            async with KeyClient(endpoints) as brief:
+                assert (await brief.sts.get_caller_identity()).arn == user.arn
             write(user.file, limited)
-            await running._region._renew(is_needed=False, may_wait=False)
+            await running._region._renew(is_needed=False)
+            user.file.unlink()
             async with KeyClient(endpoints) as later:
                 assert "assumed-role" in (await later.sts.get_caller_identity()).arn
 
@@ -202,7 +199,7 @@ set_up_logging("info", json=True)
 renewal.CHECK_SECONDS = 0.01
 file = pathlib.Path({str(user.file)!r})
 with SyncKeyClient.from_endpoints(file) as client:
-    region = client._runner._thread.client._region
+    region = client._runner.thread().client._region
     for _ in range(2):
         file.rename(file.with_name("away"))
         wait_for(lambda: region._failure)

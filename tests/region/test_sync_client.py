@@ -1,20 +1,29 @@
-"""SyncKeyClient against a real node: threads, fork, Ctrl-C, and Flask."""
+"""SyncKeyClient against a real node: threads, fork, Ctrl-C, gevent, frozen clocks, exit, and Flask."""
 
+import asyncio
 import gc
 import inspect
 import io
+import json
 import os
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
+import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
+from unittest.mock import patch
 
 import pytest
 
 from keycluster import Credentials, KeyClient, SyncKeyClient, errors, read_endpoints
+from keycluster.client.blocking import BlockingCall
+from tests.support.paths import TESTS
 from tests.support.region.dev_region import dev_region
 
 FORKING = """
@@ -195,3 +204,67 @@ def test_flask(region, workers):
                 assert list(pool.map(lambda content: opener.open(url, content, 60).read(), contents)) == contents
         finally:
             server.kill()
+
+
+def test_map_reads_a_cursor_in_the_calling_thread(client, key):
+    with closing(sqlite3.connect(":memory:")) as database:  # It refuses any other thread.
+        rows = database.execute("SELECT CAST(value AS BLOB) FROM json_each(?)", [json.dumps(["", *range(40)])])
+        refused, *sealed = client.map(
+            client.encrypt, ({"plaintext": row[0]} for row in rows), key_id=key, concurrency=8
+        )
+    assert isinstance(refused, errors.ValidationException)
+    opened = client.map(client.at("n1").decrypt, ({"ciphertext_blob": one.ciphertext_blob} for one in sealed))
+    assert [int(one.plaintext) for one in opened] == list(range(40))
+    texts = client.map(client.encrypt_text, [{"plaintext": "a"}], key_id=key)
+    assert list(client.map(client.decrypt_text, ({"text": text} for text in texts))) == [b"a"]
+    for method in (print, client.close, client.encrypt_stream):
+        with pytest.raises(TypeError, match="an operation of this client"):
+            client.map(method, [])
+
+
+def test_a_blocked_thread_delays_no_call_and_sends_no_late_write(region, key):
+    release = threading.Event()
+    with closing(SyncKeyClient.from_endpoints(region.endpoints_file, timeout=0.05)) as client:
+        client.list_keys(timeout=30)
+        client._runner.thread().post(partial(release.wait, 60))
+        for call in (partial(client.disable_key, key_id=key), partial(client.encrypt_text, b"x", key_id=key)):
+            with pytest.raises(errors.DeadlineExceeded, match="thread is blocked"):
+                call()
+        release.set()
+        client.create_key(timeout=30)
+        assert client.describe_key(key_id=key, timeout=30).key_metadata.enabled
+
+
+def test_only_a_request_is_limited_by_the_timeout(region):
+    call = BlockingCall()
+
+    async def slow(_client):
+        await asyncio.sleep(1)
+        await call.in_calling_thread(partial(time.sleep, 1))
+        return await asyncio.sleep(0.15, "done")
+
+    with closing(SyncKeyClient.from_endpoints(region.endpoints_file, timeout=0.4)) as client:
+        assert client._runner.run(slow, call) == "done"
+
+
+def test_a_call_from_the_clients_own_thread_is_refused(client):
+    async def like_a_log_handler(_client):
+        client.list_keys()
+
+    with pytest.raises(errors.WrongEventLoop, match="own thread"):
+        client._runner.run(like_a_log_handler)
+
+
+def test_a_thread_that_fails_to_start_is_replaced(region):
+    with closing(SyncKeyClient.from_endpoints(region.endpoints_file)) as client:
+        no_descriptors = patch("keycluster.client.loop_thread._EventLoop", side_effect=OSError(24, "Too many"))
+        with no_descriptors, pytest.raises(errors.ClientClosed, match="Too many"):
+            client.list_keys()
+        assert client.sts.get_caller_identity().account
+
+
+@pytest.mark.parametrize("host", ["gevent", "late_gevent", "fork_without_hooks", "frozen_clock", "exit"])
+def test_it_works_in_a_process_with(region, host, tmp_path):
+    command = [sys.executable, "-P", TESTS / "support/client/host_processes.py", host, region.endpoints_file]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "passed\n", "")

@@ -1,7 +1,9 @@
 """Cached data keys are reused only within their limits and scope, and are erased from memory afterwards."""
 
+import base64
 import io
 import math
+from collections import Counter
 from typing import Any
 
 import anyio
@@ -10,7 +12,7 @@ import pytest
 from keycluster.client.envelope import streams
 from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
 from keycluster.client.envelope.format import Suite, decode_header
-from keycluster.client.errors import EnvelopeError, InvalidCiphertextException
+from keycluster.client.errors import EnvelopeError, InvalidCiphertextException, NotFoundException
 from keycluster.cluster.wire.operations import GenerateDataKeyResponse
 from tests.support.client.local_keys import LocalKeys
 from tests.support.client.loops import Run
@@ -295,3 +297,73 @@ def test_data_keys_are_in_no_repr(run: Run, keys: LocalKeys, clock: Clock) -> No
 def test_limits_out_of_range_are_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         DataKeyCacheLimits(**{"seconds_max": 1, **wrong})
+
+
+class SlowKeys(LocalKeys):
+    """Responds only once `ready` is set."""
+
+    def __init__(self):
+        super().__init__()
+        self.ready, self.asked = anyio.Event(), 0
+
+    async def _delayed(self, method, arguments):
+        self.asked += 1
+        await self.ready.wait()
+        return await method(**arguments)
+
+    async def generate_data_key(self, **arguments):
+        return await self._delayed(super().generate_data_key, arguments)
+
+    async def decrypt(self, **arguments):
+        return await self._delayed(super().decrypt, arguments)
+
+    async def requests_of(self, call, count):
+        """Returns the number of requests that concurrent calls make. All must be in flight together."""
+        self.ready, self.asked = anyio.Event(), 0
+        async with anyio.create_task_group() as group:
+            for _ in range(count):
+                group.start_soon(call)
+            await anyio.wait_all_tasks_blocked()
+            together = self.asked
+            self.ready.set()
+        assert self.asked == together
+        return together
+
+
+@pytest.mark.parametrize(("limits", "shares"), [({}, [10]), ({"uses_max": 4}, [2, 4, 4]), ({"bytes_max": 21}, [5, 5])])
+def test_concurrent_misses_share_a_request_within_the_limits(run, clock, limits, shares):
+    async def body():
+        keys, cache, texts = SlowKeys(), cache_of(clock, for_decryption=True, **limits), []
+
+        async def encrypt_one():
+            texts.append(await streams.encrypt_text(keys, b"text", key_id=keys.arn, cache=cache))
+
+        async def decrypt_one():
+            assert await streams.decrypt_text(keys, texts.pop(), cache=cache) == b"text"
+
+        assert await keys.requests_of(encrypt_one, 10) == len(shares)
+        assert sorted(Counter(decode_header(base64.b64decode(text))[0].keys for text in texts).values()) == shares
+        assert await keys.requests_of(decrypt_one, 10) == len(shares)
+
+    run(body)
+
+
+def test_concurrent_misses_share_an_error_but_not_a_cancellation(run, clock):
+    async def body():
+        keys, cache = SlowKeys(), cache_of(clock)
+
+        async def refused():
+            with pytest.raises(NotFoundException, match="missing"):
+                await encrypt(keys, cache, key_id="missing")
+
+        async with anyio.create_task_group() as others:
+            async with anyio.create_task_group() as first:
+                for group in (first, others, others):
+                    group.start_soon(encrypt, keys, cache)
+                    await anyio.wait_all_tasks_blocked()
+                first.cancel_scope.cancel()
+            keys.ready.set()
+        assert keys.asked == 2
+        assert await keys.requests_of(refused, 5) == 1
+
+    run(body)

@@ -1,25 +1,29 @@
 """Envelope encryption of files: round trips, rejected input, bounded memory, and a responsive event loop."""
 
+import asyncio
 import base64
 import hashlib
 import io
 import os
+import socket
 import tempfile
 import tracemalloc
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 
 import anyio
 import anyio.lowlevel
 import msgspec
 import pytest
+import trio.testing
 
 from keycluster.client.envelope import streams
 from keycluster.client.envelope.format import EncryptedDataKey, Suite, decode_header
 from keycluster.client.errors import EnvelopeError, IncorrectKeyException, InvalidCiphertextException
 from keycluster.cluster.wire.operations import DecryptResponse
 from tests.support.client.local_keys import LocalKeys
-from tests.support.client.loops import Run
+from tests.support.client.loops import Run, run_on
 
 FRAME = 4096
 SIZES = [0, 1, FRAME - 1, FRAME, FRAME + 1, 3 * FRAME, streams.PORTION_BYTES + 17]
@@ -281,7 +285,7 @@ def test_text_that_is_not_exactly_one_message_is_refused(run: Run, keys: LocalKe
 
     async def body() -> None:
         text = await streams.encrypt_text(keys, b"secret", key_id=keys.arn)
-        bad = ["", "AA", "ä", text[:-4], text + "\n", text + "AAAA", text[:100] + "\n" + text[100:], "B" + text[1:]]
+        bad = ["", "AA", "ä", text[:-4], text + "\0", text + "AAAA", text[:100] + "\n" + text[100:], "B" + text[1:]]
         for wrong in bad:
             with pytest.raises(EnvelopeError):
                 await streams.decrypt_text(keys, wrong)
@@ -385,3 +389,46 @@ def test_node_that_opens_under_another_key_is_not_believed(run: Run) -> None:
             await read(keys, message)
 
     run(body)
+
+
+async def asyncio_streams(stack):
+    (reader, unused), (_, writer) = [await asyncio.open_connection(sock=end) for end in socket.socketpair()]
+    stack.callback(unused.close)
+    asyncio.get_running_loop().set_debug(True)  # It then refuses most uses from another thread.
+
+    async def close():
+        assert writer.transport.get_write_buffer_size() < streams.PORTION_BYTES // 2
+        writer.close()
+
+    return writer, reader, close
+
+
+async def trio_streams(stack):
+    sink, source = trio.testing.lockstep_stream_one_way_pair()
+    return sink, source, sink.aclose
+
+
+async def anyio_streams(stack):
+    sink, source = anyio.create_memory_object_stream(1)
+    await sink.send(b"")
+    return sink, stack.enter_context(source), sink.aclose
+
+
+@pytest.mark.parametrize(
+    ("loop", "connect"), [("asyncio", asyncio_streams), ("trio", trio_streams), ("asyncio", anyio_streams)]
+)
+def test_the_byte_streams_of_each_library_are_sources_and_sinks(keys, loop, connect):
+    content, plaintext = os.urandom(streams.PORTION_BYTES + 17), io.BytesIO()
+
+    async def body():
+        with ExitStack() as stack:
+            sink, source, close = await connect(stack)
+            async with anyio.create_task_group() as group:
+                group.start_soon(streams.decrypt_stream, keys, source, plaintext)
+                await streams.encrypt_stream(keys, io.BytesIO(content), sink, key_id=keys.arn)
+                await close()
+        with pytest.raises(TypeError, match=r"binary file or a byte stream, not bytes$"):
+            await streams.encrypt_stream(keys, content, plaintext, key_id=keys.arn)
+
+    run_on(loop, body)
+    assert plaintext.getvalue() == content
