@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Self, TypeVar
 
-from keycluster.client.hsm.connection import Connection, ConnectionLost
+from keycluster.client.hsm.connection import Connection, ConnectionLost, seconds_until
 from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
 from keycluster.client.hsm.members import KnownMembers
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.dialling.clock import monotonic
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import (
     FIRST_RELEASES,
@@ -55,7 +56,7 @@ from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
 from keycluster.cluster.wire.hsm_officer import MEMBER_RECORDS_MAX, ReadMembers
 
 TIMEOUT_S: Final = 20.0
-"""The default time after which a call stops trying members."""
+"""The default time limit for a call."""
 FIRST_TIMEOUT_S: Final = 2.0
 """The time after which a member counts as hung. It doubles with each round, in case all members are merely slow."""
 LOG_IN_S_MAX: Final = 30.0
@@ -88,6 +89,12 @@ class HsmClient:
     """
 
     def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:
+        """`timeout_s` limits each call, including its login and its wait for a free connection.
+
+        A call that creates an object starts no new round through the members after that time, but waits up to 180 s
+        longer for a slow token. With 0, every call makes one such round. `objects`, `use_all` and `random_bytes` have
+        the time for each page or batch.
+        """
         self.credentials = credentials
         self._timeout_s = timeout_s
         first = int.from_bytes(os.urandom(2)) % len(credentials.members)
@@ -102,10 +109,10 @@ class HsmClient:
         self._start_process()
 
     def _start_process(self) -> None:
-        self._process = os.getpid()
         self._idle: list[Connection] = []
         self._lock = threading.Lock()
         self._calls = threading.Semaphore(CONNECTIONS_MAX)
+        self._process = os.getpid()  # Last, or another thread of a forked child could take its parent's connection.
 
     def _check_fork(self) -> None:
         if self._process != os.getpid():  # The connections and locks are the parent's.
@@ -293,7 +300,10 @@ class HsmClient:
         """
         while not stop.wait(DISCOVER_AGAIN_S):
             for member in self._members.addresses if self._has_connected else ():
-                with suppress(ConnectionLost, HsmRefusal), self._connection(member, FIRST_TIMEOUT_S) as connection:
+                with (
+                    suppress(ConnectionLost, HsmRefusal),
+                    self._connection(member, FIRST_TIMEOUT_S, monotonic() + TIMEOUT_S) as connection,
+                ):
                     self._discover(connection, FIRST_TIMEOUT_S)
                     break
 
@@ -305,7 +315,8 @@ class HsmClient:
         effects: list[HsmRefusal] = []
         unanswered: set[str] = set()
 
-        def send(connection: Connection, _timeout_s: float) -> Spread:
+        def send(connection: Connection, timeout_s: float) -> Spread:
+            connection.call(ReadMembers(()), timeout_s=timeout_s)  # Detects a hung member before the long wait.
             try:
                 spread: Spread = connection.call(request, timeout_s=WRITE_S_MAX)
             except ConnectionLost:
@@ -322,9 +333,11 @@ class HsmClient:
         except (HsmRefusal, HsmUnavailable) as error:
             if effects and error not in effects:
                 raise HsmRefusal(HsmCode.TOO_FEW_COPIES, f"{effects[0]} (another attempt failed: {error})") from None
-            if unanswered and isinstance(error, HsmRefusal):
+            if unanswered:
                 text = f"{error} (it may be in effect at {', '.join(sorted(unanswered))}, which didn't respond)"
-                raise HsmRefusal(error.code, text, is_revoked=error.is_revoked) from None
+                if isinstance(error, HsmRefusal):
+                    raise HsmRefusal(error.code, text, is_revoked=error.is_revoked) from None
+                raise HsmUnavailable(text) from None
             raise
 
     def _create(
@@ -351,21 +364,24 @@ class HsmClient:
                 raise
             return created
 
-        return self._run(send)
+        return self._run(send, is_slow=True)
 
-    def _run(self, send: Callable[[Connection, float], T]) -> T:
+    def _run(self, send: Callable[[Connection, float], T], *, is_slow: bool = False) -> T:
         """Calls `send` with a connection and a timeout, at one member after another until it succeeds."""
         self._check_fork()
-        deadline = time.monotonic() + self._timeout_s
+        last_round_at = monotonic() + self._timeout_s
+        deadline = last_round_at + (GENERATE_S_MAX if is_slow or self._timeout_s <= 0 else 0)
         timeout_s = FIRST_TIMEOUT_S
         backoff = Backoff(first_s=PAUSE_FIRST_S, longest_s=PAUSE_S_MAX)
         while True:
             credentials = self.credentials
             errors: dict[MemberAddress, Exception] = {}
-            while member := next((each for each in self._members.addresses if each not in errors), None):
+            while untried := [each for each in self._members.addresses if each not in errors]:
+                # A hung member must leave time for the others.
+                member, share_s = untried[0], min(timeout_s, seconds_until(deadline) / min(len(untried), 2))
                 try:
-                    with self._connection(member, timeout_s) as connection:
-                        result = self._send(connection, send, timeout_s)
+                    with self._connection(member, share_s, deadline) as connection:
+                        result = self._send(connection, send, share_s)
                 except (ConnectionLost, HsmRefusal) as error:
                     errors[member] = error
                     if isinstance(error, HsmRefusal) and not _may_succeed_elsewhere(error):
@@ -375,7 +391,7 @@ class HsmClient:
                     if errors:
                         self._prefer(member)
                     return result
-            is_late = time.monotonic() + backoff.pause_s >= deadline
+            is_late = monotonic() + backoff.pause_s >= last_round_at
             final = _final_refusal(list(errors.values()), is_late=is_late)
             may_be_outdated = final is None or final.code in (HsmCode.NOT_ALLOWED, HsmCode.USER_NOT_FOUND)
             if may_be_outdated and self._read_again() is not credentials:
@@ -399,10 +415,17 @@ class HsmClient:
         return self.credentials
 
     @contextmanager
-    def _connection(self, member: MemberAddress, timeout_s: float) -> Iterator[Connection]:
+    def _connection(self, member: MemberAddress, timeout_s: float, deadline: float) -> Iterator[Connection]:
         """Lends an idle connection to a member, or a new one. Raises `ConnectionLost`."""
-        with self._calls:
+        calls = self._calls
+        if monotonic() >= deadline:
+            raise ConnectionLost("no time was left to try it")
+        if not calls.acquire(timeout=min(seconds_until(deadline), threading.TIMEOUT_MAX)):
+            raise ConnectionLost(f"other threads were using all {CONNECTIONS_MAX} connections")
+        try:
+            timeout_s = min(timeout_s, seconds_until(deadline))
             connection = self._take_idle(member) or Connection(member, self.credentials.tls, timeout_s=timeout_s)
+            connection.deadline = deadline
             try:
                 yield connection
             except HsmRefusal:
@@ -414,6 +437,8 @@ class HsmClient:
                     stale.close()
                 raise
             self._keep_idle(connection)
+        finally:
+            calls.release()
 
     def _send(self, connection: Connection, send: Callable[[Connection, float], T], timeout_s: float) -> T:
         try:
@@ -430,7 +455,7 @@ class HsmClient:
         """Repeats the login on a new connection, and refreshes the list of members from time to time."""
         number, login = self._login
         must_log_in = login is not None and connection.login != number
-        if must_log_in or time.monotonic() >= self._discover_at:  # Also detects a hung member before a login.
+        if must_log_in or monotonic() >= self._discover_at:  # Also detects a hung member before a login.
             self._discover(connection, timeout_s)
         if login is not None and must_log_in:
             try:
@@ -447,7 +472,7 @@ class HsmClient:
         records = connection.call(ReadMembers(known), timeout_s=timeout_s).records
         with self._lock:
             self._members.learn(records)
-            self._discover_at, self._has_connected = time.monotonic() + DISCOVER_AGAIN_S, True
+            self._discover_at, self._has_connected = monotonic() + DISCOVER_AGAIN_S, True
 
     def _prefer(self, member: MemberAddress) -> None:
         with self._lock:

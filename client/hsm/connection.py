@@ -1,9 +1,9 @@
 """One blocking connection from an application to an HSM node. One thread at a time may use it."""
 
+import math
 import selectors
 import socket
 import ssl
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Raw
 
 from keycluster.client.hsm.credentials import MemberAddress
+from keycluster.cluster.dialling.clock import monotonic
 from keycluster.cluster.dialling.resolver import RESOLVER
 from keycluster.cluster.wire.frames import (
     DEADLINE_MS_MAX,
@@ -45,6 +46,9 @@ class ConnectionLost(Exception):
 class Connection:
     """A connection to one member."""
 
+    deadline = math.inf
+    """The end of the call that is using the connection. It shortens each request's timeout."""
+
     def __init__(self, member: MemberAddress, tls: ssl.SSLContext, *, timeout_s: float) -> None:
         """Connects and verifies the member's identity. Raises `ConnectionLost`."""
         self.member = member
@@ -54,11 +58,13 @@ class Connection:
         self.link_version = 0
         """The member's, once the client has logged in."""
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
+        deadline = monotonic() + timeout_s
         host, _, port = member.address.rpartition(":")
         try:
-            with _connect_tcp(host.strip("[]"), int(port), timeout_s) as plain:
+            with _connect_tcp(host.strip("[]"), int(port), deadline) as plain:
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                plain.settimeout(seconds_until(deadline))
                 self._socket = tls.wrap_socket(plain)
         except (OSError, ValueError, OverflowError) as error:
             raise ConnectionLost(_reason(error)) from None
@@ -84,7 +90,8 @@ class Connection:
 
     def call_all(self, requests: Sequence[HsmRequest], *, timeout_s: float) -> list[Result]:
         """Sends the requests together and returns their results in order. Raises `ConnectionLost`."""
-        deadline, deadline_ms = time.monotonic() + timeout_s, min(int(timeout_s * 1_000) + 1, DEADLINE_MS_MAX)
+        timeout_s = min(timeout_s, seconds_until(self.deadline))
+        deadline, deadline_ms = monotonic() + timeout_s, min(int(timeout_s * 1_000) + 1, DEADLINE_MS_MAX)
         numbered = [Request(n, type(each).__name__, deadline_ms, None, each) for n, each in enumerate(requests, 1)]
         results: dict[int, Result] = {}
         frame = encode_requests(numbered)
@@ -94,6 +101,7 @@ class Connection:
             self._socket.settimeout(timeout_s)
             self._socket.sendall(frame)
             while True:
+                self._socket.settimeout(seconds_until(deadline))
                 content = self._socket.recv(READ_BYTES)
                 if not content:
                     raise ConnectionLost("the member closed the connection")
@@ -102,17 +110,21 @@ class Connection:
                         results[reply.id] = _result(reply, requests)
                 if len(results) == len(requests):
                     return [results[number] for number in range(1, len(requests) + 1)]
-                self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
         except (OSError, FrameMalformed, msgspec.MsgspecError) as error:
             raise ConnectionLost(_reason(error)) from None
 
 
-def _connect_tcp(host: str, port: int, timeout_s: float) -> socket.socket:
-    *others, last = RESOLVER.resolve_blocking(host, timeout_s)
+def seconds_until(deadline: float) -> float:
+    """Returns a socket's timeout. It is never 0, which would make the socket non-blocking."""
+    return max(deadline - monotonic(), 0.001)
+
+
+def _connect_tcp(host: str, port: int, deadline: float) -> socket.socket:
+    *others, last = RESOLVER.resolve_blocking(host, seconds_until(deadline))
     for address in others:
-        with suppress(OSError):
-            return socket.create_connection((address, port), timeout_s)
-    return socket.create_connection((last, port), timeout_s)
+        with suppress(OSError):  # An address that drops packets must leave time for the others.
+            return socket.create_connection((address, port), seconds_until(deadline) / 2)
+    return socket.create_connection((last, port), seconds_until(deadline))
 
 
 def _result(reply: Reply[Raw], requests: Sequence[HsmRequest]) -> Result:

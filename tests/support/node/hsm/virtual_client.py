@@ -101,7 +101,9 @@ def simulated_clients(environment: Environment, diallers):
     )
     system = SimpleNamespace(urandom=environment.entropy.random_bytes, getpid=os.getpid)
     with (
-        patch.multiple(client, time=time, os=system, Connection=partial(SimulatedConnection, diallers)),
-        patch.object(connection, "time", time),
+        patch.multiple(
+            client, time=time, monotonic=time.monotonic, os=system, Connection=partial(SimulatedConnection, diallers)
+        ),
+        patch.object(connection, "monotonic", time.monotonic),
     ):
         yield
