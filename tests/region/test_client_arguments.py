@@ -1,11 +1,15 @@
-"""Every method of the client takes a key in every form, and names a string that should be bytes."""
+"""The client and the `data` commands take keys and data in every ordinary form, and name a wrong one."""
 
+import array
+import ctypes
 import inspect
 import json
+import subprocess
+import sys
 
 import pytest
 
-from keycluster import Credentials, SyncKeyClient, errors
+from keycluster import Credentials, DataKeyCacheLimits, SyncKeyClient, errors
 from keycluster.client import operations
 from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.region.dev_region import dev_region
@@ -81,3 +85,53 @@ def test_a_string_for_bytes_is_named_and_not_quoted(client):
     with pytest.raises(ValueError, match="lone surrogate") as raised:
         client.encrypt_text("hidden\ud800", key_id=key)
     assert raised.value.__context__ is None
+
+
+def test_any_buffer_stands_for_its_bytes(client):
+    key, view = client.create_key().key_metadata.key_id, memoryview(bytes(range(192)))
+    for buffer in (view.cast("B", (8, 8, 3)), view.cast("d"), view[::2], array.array("I", [1, 2]), bytearray(b"x")):
+        assert client.decrypt_text(client.encrypt_text(buffer, key_id=key)) == bytes(buffer)
+        blob = client.encrypt(key_id=key, plaintext=buffer).ciphertext_blob
+        assert client.decrypt(ciphertext_blob=memoryview(blob)).plaintext == bytes(buffer)
+    for wrong, text in ((5, "not int"), ([1], "not list"), ((ctypes.py_object * 1)("a"), "Python objects")):
+        with pytest.raises(TypeError, match=text):
+            client.encrypt_text(wrong, key_id=key)
+
+
+def test_text_may_come_from_a_file(client):
+    text = client.encrypt_text(b"x", key_id=client.create_key().key_metadata.key_id)
+    for form in (text + "\n", f" {text}\r\n".encode(), memoryview(text.encode())):
+        assert client.decrypt_text(form) == b"x"
+    with pytest.raises(errors.EnvelopeError, match="not Base64"):
+        client.decrypt_text(text + "é")
+
+
+def test_envelope_decryption_checks_an_alias_even_if_the_data_key_is_cached(region, client):
+    key, _ = new_alias(client, "alias/cards"), new_alias(client, "alias/other")
+    text, limits = (
+        client.encrypt_text(b"x", key_id="alias/cards"),
+        DataKeyCacheLimits(seconds_max=60, for_decryption=True),
+    )
+    with SyncKeyClient.from_endpoints(region.endpoints_file, data_key_cache=limits) as caching:
+        for name in (None, "alias/cards", key.arn.replace(f"key/{key.key_id}", "alias/cards")):
+            assert caching.decrypt_text(text, key_id=name) == b"x"
+        with pytest.raises(errors.IncorrectKeyException):
+            caching.decrypt_text(text, key_id="alias/other")
+
+
+def test_a_dash_is_a_standard_stream_in_the_data_commands(region, client, tmp_path):
+    def data(line, given=b"", status=0):
+        command = [sys.executable, "-m", "keycluster", "data", *line.split(), "--endpoints", region.endpoints_file]
+        done = subprocess.run(command, input=given, cwd=tmp_path, capture_output=True, timeout=60, check=False)
+        assert done.returncode == status, done.stderr
+        return done.stdout
+
+    key = client.create_key().key_metadata.key_id
+    pair = client.create_key(key_spec="ECC_NIST_P256", key_usage="SIGN_VERIFY").key_metadata.key_id
+    message = data(f"encrypt-file --key {key} - -", b"clear")
+    assert data("decrypt-file - -", message) == b"clear"
+    signature = data(f"sign --key {pair} --in - --out -", b"clear")
+    assert list(tmp_path.iterdir()) == []
+    data("decrypt-file - ./-", message)
+    assert data(f"verify --key {pair} --in ./- --signature -", signature).startswith(b"valid")
+    data(f"verify --key {pair} --signature -", signature, status=2)

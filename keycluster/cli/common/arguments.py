@@ -3,12 +3,25 @@
 import argparse
 import re
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
 
 _AGE: Final = re.compile(r"([0-9]{1,20})([smhdw])")
 _UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+STANDARD_STREAM: Final = Path("-")
+"""Compare it with `is`, because the file `./-` is an equal path."""
+
+
+def path_or_stream(text: str) -> Path:
+    """Parses a file argument for `files.open_source` or `files.written`, in which `-` is a standard stream."""
+    return STANDARD_STREAM if text == "-" else Path(text)
+
+
+def input_path(text: str) -> Path | None:
+    """Parses --in, whose default, None, is standard input."""
+    return None if text == "-" else Path(text)
 
 
 def pair(text: str) -> tuple[str, str]:

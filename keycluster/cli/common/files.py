@@ -14,12 +14,14 @@ import itertools
 import os
 import re
 import signal
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, BinaryIO, Final
 
+from keycluster.cli.common.arguments import STANDARD_STREAM
 from keycluster.cli.common.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, FileKind, kind_of, kind_of_content
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.client import system
@@ -59,8 +61,10 @@ class Target(io.FileIO):
 
 def open_source(path: Path) -> BinaryIO:
     """Opens a file to read. Raises CommandFailed."""
+    if path is STANDARD_STREAM and sys.stdin is None:
+        raise CommandFailed("standard input is closed")
     try:
-        return path.open("rb")
+        return open(0, "rb", closefd=False) if path is STANDARD_STREAM else path.open("rb")
     except OSError as error:
         raise CommandFailed(reason(error)) from None
 
@@ -181,6 +185,10 @@ def _resolved(path: Path) -> tuple[Path, int | None]:
 
     Such a descriptor has an offset and may be in append mode. Reopening the file by name would lose both.
     """
+    if path is STANDARD_STREAM:
+        if sys.stdout is None:  # Its descriptor may be another file's by now.
+            raise CommandFailed("standard output is closed")
+        return path, 1
     here = os.path.abspath(path)
     for _ in range(LINKS_MAX):
         here = os.path.join(os.path.realpath(os.path.dirname(here)), os.path.basename(here))

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import keycluster
-from keycluster.cli.common.arguments import context_of
+from keycluster.cli.common.arguments import context_of, input_path, path_or_stream
 from keycluster.cli.common.connection import add_connection_options, with_client
 from keycluster.cli.common.file_kinds import FileKind, kind_of
 from keycluster.cli.common.key_kinds import add_algorithm_option
@@ -68,10 +68,15 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         ("decrypt-file", "decrypt the output of `encrypt-file`", _decrypt_file),
     ):
         parser = _command(commands, name, help_text, run)
-        parser.add_argument("source", type=Path, metavar="FROM", help="the input file")
+        parser.add_argument(
+            "source", type=path_or_stream, metavar="FROM", help="the input file, or - for standard input"
+        )
         if name == "encrypt-file":
             parser.add_argument(
-                "sink", type=Path, metavar="TO", help="the output file; an existing encrypted file is replaced"
+                "sink",
+                type=path_or_stream,
+                metavar="TO",
+                help="the output file, or - for standard output; an existing encrypted file is replaced",
             )
             parser.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
             parser.add_argument(
@@ -84,9 +89,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         else:
             parser.add_argument(
                 "sink",
-                type=Path,
+                type=path_or_stream,
                 metavar="TO",
-                help="the output file; an existing file is replaced only after decryption succeeds",
+                help="the output file, or - for standard output; an existing file is replaced only on success",
             )
             parser.add_argument("--key", metavar="KEY", help=f"fail unless this key encrypted the file: {KEY_HELP}")
             parser.add_argument(
@@ -143,7 +148,11 @@ def _command(
 
 def _input_option(parser: argparse.ArgumentParser, what: str) -> None:
     parser.add_argument(
-        "--in", dest="input", type=Path, metavar="FILE", help=f"read {what} from this file (default: standard input)"
+        "--in",
+        dest="input",
+        type=input_path,
+        metavar="FILE",
+        help=f"read {what} from this file (default: standard input)",
     )
 
 

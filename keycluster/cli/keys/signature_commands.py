@@ -16,6 +16,7 @@ from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
+from keycluster.cli.common.arguments import STANDARD_STREAM, input_path, path_or_stream
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.key_kinds import add_algorithm_option
@@ -69,7 +70,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         description=f"Verifies a file's signature. {_STATUSES}",
     )
     _add_key_and_input(verify, "the signed file")
-    verify.add_argument("--signature", required=True, type=Path, metavar="FILE", help=_SAVED_FORMS)
+    verify.add_argument("--signature", required=True, type=path_or_stream, metavar="FILE", help=_SAVED_FORMS)
     add_algorithm_option(verify, SIGN_VERIFY, by_key)
     verify.set_defaults(failed=NOT_CHECKED)
     mac = region_command(
@@ -80,7 +81,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         description=f"Prints the HMAC of up to 4,096 bytes in Base64, or verifies one with --check. {_STATUSES}",
     )
     _add_key_and_input(mac, "the message")
-    mac.add_argument("--check", type=Path, metavar="FILE", help=f"verify the MAC in this file: {_SAVED_FORMS}")
+    mac.add_argument(
+        "--check", type=path_or_stream, metavar="FILE", help=f"verify the MAC in this file: {_SAVED_FORMS}"
+    )
     add_algorithm_option(mac, GENERATE_VERIFY_MAC, "the key's only algorithm")
     public_key = region_command(
         noun(commands, "key"), "public-key", "print an asymmetric key's public key in PEM", _public_key
@@ -100,11 +103,11 @@ def _add_key(parser: argparse.ArgumentParser) -> None:
 
 def _add_key_and_input(parser: argparse.ArgumentParser, what: str) -> None:
     _add_key(parser)
-    parser.add_argument("--in", dest="input", type=Path, metavar="FILE", help=f"{what} (default: standard input)")
+    parser.add_argument("--in", dest="input", type=input_path, metavar="FILE", help=f"{what} (default: standard input)")
 
 
 def _add_out(parser: argparse.ArgumentParser, help_text: str) -> None:
-    parser.add_argument("--out", type=Path, metavar="FILE", help=help_text)
+    parser.add_argument("--out", type=path_or_stream, metavar="FILE", help=help_text)
     parser.add_argument("--force", action="store_true", help="overwrite the --out file if it exists")
 
 
@@ -128,7 +131,9 @@ def _sign(options: argparse.Namespace, output: Output) -> None:
 
 
 def _verify(options: argparse.Namespace, output: Output) -> None:
-    saved = _read_saved(options.signature, SIGN_VERIFY, member="Signature", algorithm_member="SigningAlgorithm")
+    saved = _read_saved(
+        options, options.signature, SIGN_VERIFY, member="Signature", algorithm_member="SigningAlgorithm"
+    )
     named = options.algorithm or saved.algorithm
     with _source(options) as source:
         signing = _signing(options, output, source, named)
@@ -188,7 +193,7 @@ def _mac(options: argparse.Namespace, output: Output) -> None:
 
 
 def _check_mac(options: argparse.Namespace, output: Output) -> None:
-    saved = _read_saved(options.check, GENERATE_VERIFY_MAC, member="Mac", algorithm_member="MacAlgorithm")
+    saved = _read_saved(options, options.check, GENERATE_VERIFY_MAC, member="Mac", algorithm_member="MacAlgorithm")
     message, algorithm = _mac_input(options, options.algorithm or saved.algorithm)
     with _verdict("KMSInvalidMacException", f"the MAC is not valid for this input and {options.key}"):
         answer = with_client(
@@ -250,11 +255,15 @@ def _verdict(code: str, text: str, *, hint: str | None = None) -> Iterator[None]
         raise CommandFailed(text, code=code, hint=hint, status=NOT_VALID) from None
 
 
-def _read_saved(path: Path, usage: str, *, member: str, algorithm_member: str) -> "SavedSignature":
+def _read_saved(
+    options: argparse.Namespace, path: Path, usage: str, *, member: str, algorithm_member: str
+) -> "SavedSignature":
     """Reads a signature or a MAC. Malformed content counts as invalid (status 1), a read failure as an error."""
     from keycluster.cli.common.files import open_source
     from keycluster.cli.keys.signature_inputs import read_saved
 
+    if path is STANDARD_STREAM and options.input is None:
+        raise CommandFailed("only one input can be standard input", hint="give --in FILE", status=2)
     with open_source(path) as file, _reading(path):
         content = file.read(SAVED_BYTES_MAX + 1)
     try:
