@@ -11,13 +11,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
-from os import PathLike, fspath, getpid
+from os import PathLike, environ, fspath, getpid
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -75,7 +76,12 @@ class LocalRegion:
 
     def environment(self) -> dict[str, str]:
         """Returns the variables that point AWS's SDKs and Keycluster's CLI at the region, as the root."""
+        exempt = environ.get("no_proxy", environ.get("NO_PROXY", ""))
+        if exempt != "*":  # It means every host only if it stands alone.
+            exempt = ",".join(filter(None, dict.fromkeys([*exempt.split(","), urlsplit(self.url).hostname])))
         return {
+            "NO_PROXY": exempt,
+            "no_proxy": exempt,
             **{f"AWS_ENDPOINT_URL_{service}": self.url for service in ("KMS", "IAM", "STS")},
             "AWS_REGION": self.endpoints.region,
             "AWS_DEFAULT_REGION": self.endpoints.region,
@@ -119,11 +125,13 @@ class LocalAccount(LocalRegion):
 def _boto3_session() -> Any:
     try:
         import boto3  # noqa: PLC0415
+        import botocore.config  # noqa: PLC0415
         import botocore.session  # noqa: PLC0415
     except ImportError:
         raise ImportError("this needs boto3: in Keycluster's source directory, run pip install '.[aws]'") from None
     session = botocore.session.get_session()
     created = boto3.Session(botocore_session=session)
+    session.set_default_client_config(botocore.config.Config(proxies={}))  # A proxy can't reach our loopback address.
     session.register_component("data_loader", _model_loader())
     return created
 
@@ -225,5 +233,9 @@ def _set_environment(region: LocalRegion, monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.delenv(name, raising=False)
     for name, value in region.environment().items():
         monkeypatch.setenv(name, value)
+    # `mock_aws` would replace the access key with a dummy, although its services accept any. Its public setting for
+    # that is lost whenever a test passes its own `config`.
+    with suppress(ImportError, AttributeError):
+        monkeypatch.setattr("moto.core.models.MockAWS._mock_env_variables", lambda _mock: None)
     if "boto3" in sys.modules:  # Its default session keeps the credentials that it found first.
         monkeypatch.setattr("boto3.DEFAULT_SESSION", None)

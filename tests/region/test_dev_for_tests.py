@@ -21,7 +21,7 @@ from keycluster import Credentials, SyncKeyClient, errors
 from keycluster.testing import RegionFailed, local_region
 from tests.support.full import FULL
 from tests.support.paths import TESTS
-from tests.support.region.dev_region import dev_region
+from tests.support.region.dev_region import dev_region, free_port
 
 EXAMPLE = TESTS.parent / "deploy" / "seed.toml"
 KEY = "11111111-1111-4111-8111-111111111111"
@@ -185,12 +185,43 @@ def test_the_region_stops_when_its_tests_are_killed(tmp_path):
         time.sleep(0.05)
 
 
-def test_the_fixtures_work_as_the_manual_shows(tmp_path):
+@pytest.mark.nightly
+def test_a_multi_region_key_is_seeded_into_every_region(tmp_path):
+    key, seed = "mrk-" + "1" * 32, tmp_path / "seed.toml"
+    seed.write_text(key_entry(key, aliases=["alias/both"]) + key_entry("mrk-" + "2" * 32, enabled=False))
+    with local_region(seed=seed) as single:
+        blob = single.client().encrypt(KeyId="alias/both", Plaintext=b"x")["CiphertextBlob"]
+    with local_region(seed=seed, region="us-west-2,eu-west-1") as pair:
+        for name, kind in (("us-west-2", "PRIMARY"), ("eu-west-1", "REPLICA")):
+            with SyncKeyClient.from_endpoints(pair.directory, region=name) as client:
+                assert client.decrypt(ciphertext_blob=blob, key_id="alias/both").plaintext == b"x"
+                other = client.describe_key(key_id="mrk-" + "2" * 32).key_metadata
+                assert (other.enabled, other.multi_region_configuration.multi_region_key_type) == (False, kind)
+
+
+BESIDE_MOTO = """
+import boto3, pytest
+
+@pytest.mark.parametrize("config", [None, {"core": {"reset_boto3_session": True}}])
+def test_both(keycluster_env, keycluster_region, config):
+    from botocore.config import Config
+    from moto import mock_aws
+    with mock_aws(config=config):
+        assert "Buckets" in boto3.client("s3").list_buckets()
+        boto3.client("kms").describe_key(KeyId="alias/orders")
+        keycluster_region.client(config=Config(read_timeout=30)).describe_key(KeyId="alias/orders")
+"""
+
+
+def test_the_fixtures_work_as_the_manual_shows_behind_a_proxy_and_beside_moto(tmp_path):
     blocks = (TESTS.parent / "docs/start/testing.md").read_text().split("```python\n")[1:]
     for block in (block.partition("```")[0] for block in blocks):
         Path(tmp_path, block.partition("\n")[0].removeprefix("# ")).write_text(block)
     (tmp_path / "seed.toml").write_text(EXAMPLE.read_text())
     leftovers = {"AWS_SESSION_TOKEN": "from-another-login", "AWS_EC2_METADATA_DISABLED": "true"}
+    leftovers |= dict.fromkeys(("HTTP_PROXY", "http_proxy"), f"http://127.0.0.1:{free_port()}")
+    leftovers |= dict.fromkeys(("NO_PROXY", "no_proxy"), "example.com")
+    (tmp_path / "test_beside_moto.py").write_text(BESIDE_MOTO)
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
         cwd=tmp_path,
@@ -199,7 +230,7 @@ def test_the_fixtures_work_as_the_manual_shows(tmp_path):
         text=True,
         check=False,
     )
-    assert "4 passed" in ran.stdout, ran.stdout
+    assert "6 passed" in ran.stdout, ran.stdout
 
 
 def test_a_new_account_is_empty_for_every_kind_of_client_and_cannot_use_the_seeds_keys():

@@ -55,7 +55,7 @@ from keycluster.cli.dev.links import link_regions
 from keycluster.cli.dev.listening import LOOPBACK, PLAIN_HTTP_WARNING, ApiHosts, api_hosts
 from keycluster.cli.dev.processes import STOP_S_MAX, Processes
 from keycluster.cli.dev.seed_file import Seed, read_seed
-from keycluster.cli.dev.seeding import apply_seed, check_fixed, first_commands
+from keycluster.cli.dev.seeding import apply_seed, check_fixed, first_commands, replicate_seed
 from keycluster.cli.dev.settings import HOST, DevNode, DevSettings, Seeded, is_free, remember, settle
 from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.schema.region.members import MemberRole
@@ -254,6 +254,8 @@ class Dev:
             if self._hsms is not None:
                 starts.start_soon(self._hsms.start)
         await self._link_regions()
+        if self._seed is not None:
+            await self._apply_seed(self._seed)
         if self._hsms is not None:
             await self._connect_store(self._hsms)
         console = DevConsole()
@@ -288,10 +290,19 @@ class Dev:
         with trio.move_on_after(RISE_S_MAX), suppress(errors.KmsError, errors.KeyClientError):
             for node in self._serving(region):
                 await self._until_it_has_risen(region, node)
-        if self._seed is not None and self._settings.seeded[region].applied != self._seed.digest:
+
+    async def _apply_seed(self, seed: Seed) -> None:
+        """The first region comes last, because a key's policy or state there may forbid its replication."""
+        first, *others = self._settings.regions
+        for region in (*others, first):
+            if self._settings.seeded[region].applied == seed.digest:
+                continue
             async with self._client(region, self._serving(region)) as client:
-                await apply_seed(self._seed, client)
-            self._settings.seeded[region].applied = self._seed.digest
+                if region != first:
+                    async with self._client(first, self._serving(first), timeout=START_S_MAX) as primary:
+                        await replicate_seed(seed, primary, client, region=region)
+                await apply_seed(seed, client)
+            self._settings.seeded[region].applied = seed.digest
             remember(self._settings, self._folder)
 
     async def _until_it_has_risen(self, region: str, node: DevNode) -> None:
@@ -317,7 +328,13 @@ class Dev:
                     account=account,
                     access_key=self._settings.access_key,
                     environment=self._environment,
-                    first_commands=partial(first_commands, self._seed, account, self._environment.entropy),
+                    first_commands=partial(
+                        first_commands,
+                        self._seed,
+                        account,
+                        self._environment.entropy,
+                        is_first_region=region == next(iter(self._settings.regions)),
+                    ),
                 )
             secrets = open_secrets(
                 open_seal(config, disk=disk), region=region, node=config.node, data=config.data, disk=disk

@@ -19,7 +19,7 @@ from msgspec import Struct
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cli.dev.local_kms import LocalKmsKey, parse_local_kms
-from keycluster.cluster.authorisation.resolve import UUID_PATTERN
+from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN
 from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, KeySpec
 from keycluster.cluster.schema.iam.identities import (
@@ -91,6 +91,10 @@ class SeedKey:
     """The materials from which the key has been rotated, oldest first."""
     is_imported: bool = False
     rotates: bool = False
+
+    @property
+    def is_multi_region(self) -> bool:
+        return MULTI_REGION_PATTERN.fullmatch(self.entry.id) is not None
 
     def backing_key_id(self, material: bytes) -> bytes:
         """Identifies the key and one of its materials. Ciphertexts contain it."""
@@ -195,8 +199,8 @@ def _check_user(user: UserEntry) -> None:
 
 
 def _key(entry: KeyEntry) -> SeedKey:
-    if not UUID_PATTERN.fullmatch(entry.id):
-        raise ConfigError(f"key {entry.id[:100]!r}: an id must be a lower-case UUID")
+    if not (UUID_PATTERN.fullmatch(entry.id) or MULTI_REGION_PATTERN.fullmatch(entry.id)):
+        raise ConfigError(f"key {entry.id[:100]!r}: an id must be a lower-case UUID, or mrk- and 32 hexadecimal digits")
     try:
         usage = entry.usage or _only_usage(entry.spec)
         spec = check_kind(entry.spec, usage, is_imported=False)
@@ -210,6 +214,8 @@ def _key(entry: KeyEntry) -> SeedKey:
 
 def _local_kms_key(key: LocalKmsKey) -> SeedKey:
     name = f"key {key.id[:100]}"
+    if not UUID_PATTERN.fullmatch(key.id):  # local-kms has no multi-Region keys.
+        raise ConfigError(f"key {key.id[:100]!r}: an id must be a lower-case UUID")
     if len(key.materials) > ON_DEMAND_ROTATIONS_MAX + 1:
         raise ConfigError(f"{name}: at most {ON_DEMAND_ROTATIONS_MAX + 1} BackingKeys, not {len(key.materials)}")
     try:

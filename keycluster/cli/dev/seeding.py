@@ -2,11 +2,15 @@
 
 No API accepts a key id, key material or a user's secret from its caller. So keys and users are written into the log of
 a new region before its first start. Everything else is set through the API, and again if the file has changed.
+
+A multi-Region key is written only into the first region, which replicates it to the others.
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
+
+import trio
 
 from keycluster import KeyClient, Tag, errors
 from keycluster.cli.common.output import CommandFailed
@@ -24,12 +28,15 @@ from keycluster.cluster.schema.iam.users import CreateUser
 from keycluster.cluster.schema.keys.lifecycle import CreateKey
 from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.schema.keys.rotation import RotateKeyOnDemand
+from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.node.backing_keys import key_token
 from keycluster.node.identity.access_keys import AccessKeySecret, generate_unique_id, seal_credential
 
 POLICY_NAME: Final = "seed"
 """The name of a seeded user's or role's inline policy."""
+REPLICA_S_MAX: Final = 60.0
+POLL_S: Final = 0.05
 
 
 def check_fixed(seed: Seed, fixed: Mapping[str, str], *, region: str) -> None:
@@ -42,11 +49,14 @@ def check_fixed(seed: Seed, fixed: Mapping[str, str], *, region: str) -> None:
             )
 
 
-def first_commands(seed: Seed | None, account: AccountId, entropy: Entropy, keyring: Keyring) -> list[CommandBody]:
+def first_commands(
+    seed: Seed | None, account: AccountId, entropy: Entropy, keyring: Keyring, *, is_first_region: bool
+) -> list[CommandBody]:
     """Returns the commands that create the seed's keys and users in a new region."""
     if seed is None:
         return []
-    commands = [command for key in seed.keys for command in _create_key(key, keyring, account, entropy)]
+    keys = (key for key in seed.keys if is_first_region or not key.is_multi_region)
+    commands = [command for key in keys for command in _create_key(key, keyring, account, entropy)]
     for user in seed.users:
         access_key = AccessKeySecret(user.access_key_id, user.secret_access_key)
         commands += [
@@ -78,8 +88,29 @@ def _create_key(key: SeedKey, keyring: Keyring, account: AccountId, entropy: Ent
         key_usage=key.usage,
         public_key=PrivateKey(key.spec, key.material).public_der() if key.spec.is_pair and not key.is_imported else b"",
         is_imported=key.is_imported,
+        lineage=entropy.random_bytes(LINEAGE_BYTES) if key.is_multi_region else b"",
     )
     return [create, *(RotateKeyOnDemand(key_id, rotated_to) for rotated_to in later)]
+
+
+async def replicate_seed(seed: Seed, primary: KeyClient, client: KeyClient, *, region: str) -> None:
+    """Gives `client`'s region a usable replica of each multi-Region key. Idempotent. Raises CommandFailed."""
+    for key_id in (key.entry.id for key in seed.keys if key.is_multi_region):
+        with _naming(seed, f"key {key_id} in {region}"), trio.move_on_after(REPLICA_S_MAX) as timeout:
+            if not await _has_replica(client, key_id):
+                with suppress(errors.AlreadyExistsException):  # An earlier start was interrupted.
+                    await primary.replicate_key(key_id=key_id, replica_region=region)
+            while not await _has_replica(client, key_id):
+                await trio.sleep(POLL_S)
+        if timeout.cancelled_caught:
+            raise CommandFailed(f"{seed.path}: key {key_id} hasn't reached {region} within {REPLICA_S_MAX:.0f} s")
+
+
+async def _has_replica(client: KeyClient, key_id: str) -> bool:
+    try:
+        return (await client.describe_key(key_id=key_id)).key_metadata.key_state != "Creating"
+    except errors.NotFoundException:
+        return False
 
 
 async def apply_seed(seed: Seed, client: KeyClient) -> None:
