@@ -3,10 +3,13 @@
 import io
 import json
 import os
+import re
 import shutil
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -101,6 +104,43 @@ def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
     assert "big.iso.enc → back.iso" in printed
     assert "b'database password'\ndisabled everywhere\n" in printed
     assert "b'from boto3'" in printed
+
+
+def test_the_column_guide_runs_and_its_job_resumes(first_steps: Path, monkeypatch, capsys) -> None:
+    page = (ROOT / "docs/keys/columns.md").read_text().partition("\n## Compact")[0]
+    commands, program, output = (
+        "".join(re.findall(f"```{kind}\n(.*?)```", page, re.DOTALL)) for kind in ("sh", "python", "text")
+    )
+    monkeypatch.chdir(first_steps)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    subprocess.run(["bash", "-ec", commands], check=True, capture_output=True, timeout=EXAMPLE_SECONDS_MAX)
+    exec(program, names := {})
+    assert capsys.readouterr().out == output
+    with names["client"] as client, closing(sqlite3.connect("shop.db", isolation_level=None)) as database:
+        assert f"| {len(client.encrypt(key_id='alias/emails', plaintext=bytes(16)).ciphertext_blob)} bytes" in page
+        assert f"| {len(client.encrypt_text(bytes(16), key_id='alias/emails'))} characters" in page
+        client.rotate_key_on_demand(key_id="alias/emails")
+        database.execute("UPDATE customers SET email = (SELECT email FROM customers WHERE id = 1) WHERE id = 2")
+        context, seen = names["context"], []
+
+        def disturbed(row_id):
+            seen.append(row_id)
+            if (row_id, seen.count(row_id)) == (5, 1):  # The application changes a row that the job has read.
+                database.execute("DELETE FROM customers WHERE id = 5")
+                names["store"]({5: "new@example.com"})
+            if (row_id, seen.count(row_id)) == (50, 1):
+                raise InterruptedError
+            return context(row_id)
+
+        names["context"] = disturbed
+        with pytest.raises(InterruptedError):
+            names["re_encrypt"](rows_per_commit=40)
+        interrupted_at = len(seen)
+        assert names["re_encrypt"](rows_per_commit=40) == 1
+        assert set(seen[interrupted_at:]) == {2, 5, *range(41, 101)}
+        assert "row 2: InvalidCiphertextException" in capsys.readouterr().out
+        assert (names["find"]("new@example.com"), names["find"]("user99@example.com")) == ([5], [99])
+    names["engine"].dispose()
 
 
 @needs_openssl

@@ -176,6 +176,14 @@ def test_parquet(shell):
     assert in_one_process(shell, "pyarrow", "tables", source).endswith(f"{rows}True\n")
 
 
+def test_tink_keysets_for_columns(shell):
+    section = (TESTS.parent / "docs/keys/columns.md").read_text().partition("\n## Compact")[2]
+    program, output = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    (shell.directory / "columns.py").write_text(program)
+    shell.run("keycluster key create --alias alias/emails")
+    assert shell.run(f'eval "$(keycluster env)"; {prefix_of("tink")}/bin/python columns.py') == output
+
+
 def test_tink(shell):
     encrypt, rotate, revoke = scripts_of(shell, "Tink", "tink")
     assert shell.run(encrypt).endswith("\nan order\n")
