@@ -319,7 +319,8 @@ async def test_a_damaged_row_that_only_another_process_reads_stops_the_node(mach
         with closing(apsw.Connection(str(machines.folder / "a1/data/state/state.db"))) as state:
             state.set_busy_timeout(5_000)
             state.execute("UPDATE rows SET record = zeroblob(99) WHERE tab = ? AND key = ?", (Table.KEYS, key_row(key)))
-        await first.at.create_key()
+        # Not CreateKey: looking up the new id, the member itself would verify the neighbouring, damaged row.
+        await first.at.iam.create_user(user_name="a-later-commit")
         seen = Counter[str]()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(try_encrypt, second.client, "a1", key, seen)

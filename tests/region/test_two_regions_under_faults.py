@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from itertools import permutations
+from itertools import cycle, permutations
 from pathlib import Path
 
 import pytest
@@ -59,9 +59,10 @@ class Faults:
             while all([await self._is_connected(region) for region in REGIONS]):
                 await trio.sleep(1)
         self._links.go_on(permutations(REGIONS))
-        while trio.current_time() < until:
+        directions = cycle((1, 2, 2))  # Not random, because a short run could then miss a kind.
+        while trio.current_time() < until or not self.counts["cuts"]:
             await trio.sleep(self._rng.uniform(*HEALED_S))
-            cut = self._rng.sample(list(permutations(REGIONS)), self._rng.choice((1, 2, 2)))
+            cut = self._rng.sample(list(permutations(REGIONS)), next(directions))
             self._links.stop(cut)
             await trio.sleep(self._rng.uniform(*CUT_S))
             self.counts["cuts" if len(cut) == 2 else "one-way cuts"] += 1
