@@ -211,6 +211,29 @@ custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
 	$(PIP_INSTALL) c7n==$*
 	@touch $@
 
+# Django and its servers, on the oldest supported Python and on that of the image.
+OLDEST_PYTHON_VERSION := 3.11
+NEWEST_PYTHON_VERSION := 3.13
+
+.PHONY: oldest_python newest_python
+programs: oldest_python newest_python
+oldest_python: .programs/oldest_python/.installed-$(OLDEST_PYTHON_VERSION)
+newest_python: .programs/newest_python/.installed-$(NEWEST_PYTHON_VERSION)
+
+define INSTALL_APP_SERVERS
+rm -rf $(@D)
+micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge python=$* pip
+$(@D)/bin/pip install --quiet --no-compile --require-hashes --requirement runtime.lock
+$(@D)/bin/pip install --quiet --no-compile celery django 'gunicorn[gevent]' packaging uwsgi
+@touch $@
+endef
+
+.programs/oldest_python/.installed-%: runtime.lock | .programs/.installed
+	$(INSTALL_APP_SERVERS)
+
+.programs/newest_python/.installed-%: runtime.lock | .programs/.installed
+	$(INSTALL_APP_SERVERS)
+
 # The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
 .programs/node_modules/.installed: .programs/.installed
 	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix .programs axe-core@4.14.1 oidc-provider@8.8.1

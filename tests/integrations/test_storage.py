@@ -176,12 +176,13 @@ def test_parquet(shell):
     assert in_one_process(shell, "pyarrow", "tables", source).endswith(f"{rows}True\n")
 
 
-def test_tink_keysets_for_columns(shell):
+def test_tink_keysets_for_columns(tmp_path):
     section = (TESTS.parent / "docs/keys/columns.md").read_text().partition("\n## Compact")[2]
     program, output = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
-    (shell.directory / "columns.py").write_text(program)
-    shell.run("keycluster key create --alias alias/emails")
-    assert shell.run(f'eval "$(keycluster env)"; {prefix_of("tink")}/bin/python columns.py') == output
+    (tmp_path / "columns.py").write_text(program)
+    with workstation(tmp_path) as shell:
+        shell.run("keycluster key create --alias alias/emails")
+        assert shell.run(f'eval "$(keycluster env)"; {prefix_of("tink")}/bin/python columns.py') == output
 
 
 def test_tink(shell):

@@ -1,0 +1,41 @@
+"""A Django application and a Celery task that each mix KMS calls with database queries."""
+
+import os
+
+from celery import Celery
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.db import connection
+from django.http import HttpResponse
+from django.urls import path
+
+from keycluster import SyncKeyClient, load_private_key
+
+DATABASE = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(
+    ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DATABASES={"default": DATABASE}, DEBUG=True, SECRET_KEY="test"
+)
+
+client = SyncKeyClient.from_endpoints(os.environ["KEYCLUSTER_ENDPOINTS"], az=os.environ["AZ"], timeout=30)
+signer = load_private_key(client, "alias/signer")  # A call before the server forks.
+
+celery = Celery(broker="filesystem://", backend=f"file://{os.getcwd()}/results")
+celery.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "polling_interval": 0.05}
+celery.conf.worker_prefetch_multiplier = 0
+
+
+@celery.task(name="round_trip")
+def round_trip(value):
+    """Returns the value, and the nodes that this process is connected to."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT %s", [client.encrypt_text(value, key_id="alias/app")])
+        [plaintext] = client.map(client.decrypt_text, ({"text": text} for (text,) in cursor))
+    signer.public_key().verify(signer.sign(plaintext), plaintext)
+    return " ".join([plaintext.decode(), *(node.node for node in client.statistics() if node.is_connected)])
+
+
+urlpatterns = [
+    path("direct/<value>", lambda _request, value: HttpResponse(round_trip.run(value))),
+    path("task/<value>", lambda _request, value: HttpResponse(round_trip.delay(value).get(60, interval=0.05))),
+]
+application = get_wsgi_application()
