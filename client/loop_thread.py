@@ -16,23 +16,50 @@ from typing import Any, Final
 
 from keycluster.client import system, threads
 from keycluster.client.key_client import KeyClient
+from keycluster.client.transport import SOCKET_READ_BYTES
 from keycluster.cluster.dialling.clock import monotonic
 
 STOP_SECONDS_MAX: Final = 2.0
 """The longest wait for the thread's end. Closing its connections takes up to half a second."""
+SKIPPED_POLLS_MAX: Final = 3
 _WAKE_BYTES_MAX: Final = 4_096
 
 _unfinished: Final[set["LoopThread"]] = set()
 """A forked child keeps its parent's entries alive, because their finalizers would use the parent's connections."""
 
 
+# Not epoll or kqueue: their state is in the kernel, where a forked child could change or close it.
+_PlainSelector: Any = getattr(selectors, "PollSelector", selectors.SelectSelector)
+
+
+class _Selector(_PlainSelector):  # type: ignore[misc]
+    """Skips most of the polls that the event loop makes while it has callbacks to run.
+
+    A call takes eight passes of the loop, of which only two wait for I/O. Each poll hands the interpreter's lock to
+    another thread, and has to wait to get it back.
+    """
+
+    _skipped = 0
+
+    def select(self, timeout: float | None = None) -> Any:
+        if timeout == 0 and self._skipped < SKIPPED_POLLS_MAX:
+            self._skipped += 1
+            return []
+        self._skipped = 0
+        return super().select(timeout)
+
+
 class _EventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        # Not epoll or kqueue: their state is in the kernel, where a forked child could change or close it.
-        super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+        super().__init__(_Selector())
 
     def time(self) -> float:
         return monotonic()
+
+    async def create_connection(self, *arguments: Any, **options: Any) -> Any:
+        transport, protocol = await super().create_connection(*arguments, **options)
+        transport.max_size = SOCKET_READ_BYTES  # For asyncio's 256 KiB, glibc maps and unmaps memory at each read.
+        return transport, protocol
 
 
 class LoopThread:

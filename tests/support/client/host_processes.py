@@ -69,11 +69,11 @@ def use_greenlets():
 
     gevent.joinall([gevent.spawn(round_trip, b"%d" % number) for number in range(8)], raise_error=True)
     assert asyncio._get_running_loop() is None  # Django's test for an async context.
-    in_child(os.fork)
 
 
 def with_gevent():
     use_greenlets()
+    in_child(os.fork)
     with client_of_a_silent_node() as silent, raises(gevent.Timeout), gevent.Timeout(0.05):
         silent.list_keys(timeout=100)  # The timer fires only if the wait yields.
     key = ENDPOINTS.credentials
