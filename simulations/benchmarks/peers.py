@@ -22,7 +22,7 @@ from keycluster.simulations.benchmarks.servers import (
     default_processes,
     keycluster_node,
 )
-from keycluster.simulations.benchmarks.vault import Vault, vault_node
+from keycluster.simulations.benchmarks.vault import Vault, vault_cluster
 
 WARM_UP_S: Final = 0.2
 MESSAGE: Final = PLAINTEXT[:32]
@@ -79,7 +79,7 @@ def compare_with_vault(
     with (
         tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder,
         keycluster_node("Keycluster", Path(folder, "region"), processes=default_processes(), tls=True) as ours,
-        vault_node(program, Path(folder, "vault")) as vault,
+        vault_cluster(program, Path(folder, "vault"), nodes=1) as [vault],
     ):
         servers = ((ours, _kms_requests(ours)), (vault, _vault_requests(vault)))
         rates, latencies = [], []

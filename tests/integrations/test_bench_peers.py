@@ -33,6 +33,7 @@ def rounds(monkeypatch) -> list[tuple[int, int]]:
     return counts
 
 
+@pytest.mark.timeout(400)
 def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
     monkeypatch.setenv("PATH", f"{Path(program('vault')).parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setattr(emulators, "EMULATORS", ())
@@ -45,6 +46,10 @@ def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
     assert [row["load"] for row in rows] == [load.name for load in LOADS]
     for row in rows:
         assert row["ratio"] == pytest.approx(row["keycluster"]["per_s"] / row["vault"]["per_s"])
+    assert len(result["vault_python"]) == 3
+    for row in result["vault_python"]:
+        assert row["ratio"] == pytest.approx(row["per_s"] / row["baseline_per_s"])
+    assert [row["server"] for row in result["vault_outage"]] == ["Keycluster", "Vault"]
     loads = [load for load in LOADS for _ in range(4)]  # A warm-up and one round, on each of two servers.
     for load, (handshakes, responses) in zip(loads, rounds, strict=True):
         assert handshakes == (responses if "new TLS connection" in load.name else load.connections), load.name

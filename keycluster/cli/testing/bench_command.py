@@ -89,14 +89,14 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
 
 
 def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
-    """Prints two tables unless the output is JSON, and returns their rows. There are none if Vault isn't installed."""
+    """Prints tables unless the output is JSON, and returns their rows. There are none if Vault isn't installed."""
     from keycluster.simulations.benchmarks import vault
     from keycluster.simulations.benchmarks.peers import compare_with_vault
 
     program = vault.find_vault()
     if program is None:
         _tell(f"{vault.NAME} isn't installed: {vault.INSTALL}")
-        return {"vault": [], "vault_latency": []}
+        return {"vault": [], "vault_latency": [], "vault_python": [], "vault_outage": []}
     rows, latencies = compare_with_vault(program, seconds=seconds, rounds=rounds, tell=_tell)
     if not output.json:
         cells = [
@@ -117,7 +117,28 @@ def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str
         ]
         output.table(["ENCRYPT ON A KEPT CONNECTION", "KEYCLUSTER, P99 ms", "VAULT", "RATIO"], cells, value=None)
         print()
-    return {"vault": list(map(asdict, rows)), "vault_latency": list(map(asdict, latencies))}
+    return {
+        "vault": list(map(asdict, rows)),
+        "vault_latency": list(map(asdict, latencies)),
+        **_compare_from_python(program, seconds, rounds, output),
+    }
+
+
+def _compare_from_python(program: str, seconds: float, rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
+    from keycluster.simulations.benchmarks.python_peers import compare_from_python
+
+    rows, outages = compare_from_python(program, seconds=seconds, rounds=rounds, tell=_tell)
+    if not output.json:
+        cells = [
+            [row.load, f"{row.per_s:,.0f}", row.baseline, f"{row.baseline_per_s:,.0f}", f"{row.ratio:.2f}"]
+            for row in rows
+        ]
+        output.table(["FROM PYTHON, THREE NODES", "VALUES/S", "BASELINE", "ITS VALUES/S", "RATIO"], cells, value=None)
+        print()
+        cells = [[outage.server, f"{outage.seconds:.2f}"] for outage in outages]
+        output.table(["LEADER KILLED", "ENCRYPT'S OUTAGE AT A FOLLOWER, s"], cells, value=None)
+        print()
+    return {"vault_python": list(map(asdict, rows)), "vault_outage": list(map(asdict, outages))}
 
 
 def _measure(options: argparse.Namespace, output: Output) -> None:
