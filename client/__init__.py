@@ -4,7 +4,6 @@ sync_client.py      SyncKeyClient
 sync_operations.py  its methods, generated from the async ones
 blocking.py         its calls and their deadlines, and fork handling
 loop_thread.py      its background thread
-threads.py          threads and waits that also work under gevent
 bulk.py             `map`: one call for each item of an iterable
 key_client.py       KeyClient: opening, closing and envelope encryption
 operations.py       one typed method per operation, generated; likewise iam.py and sts.py

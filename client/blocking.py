@@ -3,6 +3,8 @@
 The async client enforces timeouts and retries. The caller doesn't rely on that thread, though:
 
 - Each process starts its own thread with its first call, and never touches one that it has inherited.
+- In uWSGI's master, each call has a thread that ends with it. uWSGI forks without Python's hooks, so if a thread were
+  waiting for the interpreter's lock at that moment, the worker would hang on that lock.
 - A call fails if the thread has ended, as it does when the interpreter exits.
 - A call has its own deadline, in case something blocks the thread, such as a log handler or a credential provider.
 """
@@ -15,13 +17,15 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from functools import partial
 from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar
 
-from keycluster.client import system, threads
-from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
+from keycluster.client import system
+from keycluster.client.bulk import Arguments, ItemReader, Workers
+from keycluster.client.envelope.files import RUN_BLOCKING, AsyncSink, AsyncSource, Sink, Source
 from keycluster.client.envelope.results import Progress
 from keycluster.client.errors import ClientClosed, DeadlineExceeded, WrongEventLoop
 from keycluster.client.key_client import KeyClient
 from keycluster.client.loop_thread import LoopThread
 from keycluster.client.pagination import blocking_pages
+from keycluster.cluster.dialling import threads
 from keycluster.cluster.dialling.clock import monotonic
 
 P = ParamSpec("P")
@@ -37,8 +41,9 @@ GRACE_SECONDS: Final = 0.4
 class BlockingCall:
     """One call of a blocking method.
 
-    While it waits, the calling thread does the call's file I/O and runs its progress callback. So thread-local state
-    is visible to them, Ctrl-C interrupts a blocked read, and no file is used after the method has returned.
+    While it waits, the calling thread does a stream's file I/O and cryptography, and runs its progress callback. So
+    thread-local state is visible to them, Ctrl-C interrupts a blocked read, and no file is used after the method has
+    returned.
     """
 
     _thread: LoopThread
@@ -117,6 +122,7 @@ class BlockingCall:
     async def _execute(self, function: Callable[[KeyClient], Awaitable[Any]]) -> None:
         if self._is_abandoned:  # A write that is sent after its caller has given up could undo a newer one.
             return
+        RUN_BLOCKING.set(self.in_calling_thread)
         try:
             result = await function(self._thread.client)
         except Exception as error:  # noqa: BLE001  # The caller raises it.
@@ -175,21 +181,44 @@ class BlockingRunner:
 
     def request(self, function: Callable[[KeyClient], Awaitable[R]], timeout: float | None) -> R:
         """Runs one operation, within `timeout` or else the client's."""
-        thread = self.thread()
-        return BlockingCall().run(thread, function, self._timeout if timeout is None else timeout, is_one_request=True)
+        thread, seconds = self.acquire(), self._timeout if timeout is None else timeout
+        try:
+            return BlockingCall().run(thread, function, seconds, is_one_request=True)
+        finally:
+            self._release(thread)
 
-    def run(
-        self,
-        function: Callable[[KeyClient], Awaitable[R]],
-        call: BlockingCall | None = None,
-        thread: LoopThread | None = None,
-    ) -> R:
+    def run(self, function: Callable[[KeyClient], Awaitable[R]], call: BlockingCall | None = None) -> R:
         """Runs a function that makes any number of requests, each with its own timeout."""
-        thread = thread or self.thread()
-        return (call or BlockingCall()).run(thread, function, self._timeout, is_one_request=False)
+        thread = self.acquire()
+        try:
+            return (call or BlockingCall()).run(thread, function, self._timeout, is_one_request=False)
+        finally:
+            self._release(thread)
 
-    def thread(self) -> LoopThread:
-        """Returns this process's thread, and starts it if necessary. Raises `ClientClosed` or `WrongEventLoop`."""
+    def map(
+        self, new_workers: Callable[[KeyClient], Workers[R]], reader: ItemReader, items: Iterator[Arguments]
+    ) -> Iterator[R | Exception]:
+        """The blocking counterpart of `bulk.AsyncResults`."""
+        thread = self.acquire()
+        workers = new_workers(thread.client)
+
+        def exchange(more: list[Arguments]) -> list[R | Exception]:
+            return BlockingCall().run(thread, lambda _: workers.exchange(more), self._timeout, is_one_request=False)
+
+        try:
+            while True:
+                reader.read(items)
+                if reader.is_done():
+                    return
+                results = exchange(reader.take())
+                reader.note_results(len(results))
+                yield from results
+        finally:
+            workers.is_abandoned = True
+            self._release(thread)
+
+    def acquire(self) -> LoopThread:
+        """Returns the thread for a call, and starts it if necessary. Raises `ClientClosed` or `WrongEventLoop`."""
         if sys.is_finalizing():
             raise ClientClosed(
                 "the interpreter is exiting, and runs no threads: make last calls in an `atexit` handler"
@@ -197,20 +226,31 @@ class BlockingRunner:
         if self._is_closed:
             raise ClientClosed("the client is closed")
         # A thread from before gevent's patching would never yield to the greenlets that it starts afterwards.
-        key = system.process_identity(), threads.is_patched()
-        thread = self._threads.get(key) or self._start(key)
+        key = system.process_identity(), threads.is_patched("threading")
+        thread = self._threads.get(key) or self._start(object() if system.will_fork_without_hooks() else key)
         if thread.is_current:
             raise WrongEventLoop("a SyncKeyClient can't be called from its own thread, as by a log handler")
         return thread
 
+    @staticmethod
+    def _release(thread: LoopThread) -> None:
+        if system.will_fork_without_hooks():
+            thread.stop()
+            thread.join()
+
     def _start(self, key: Hashable) -> LoopThread:
         # If the thread fails, for example for a lack of file descriptors, the next call starts another.
-        new = LoopThread(self._new_client(), on_end=partial(self._threads.pop, key, None))
-        thread = self._threads.setdefault(key, new)  # Atomic, so of several first calls only one starts a thread.
-        if thread is new:
-            new.start()
-            if self._is_closed:  # `close` may have missed it.
-                new.stop()
+        new = LoopThread(self._new_client(), on_end=partial(_forget, self._threads, key))
+        try:
+            thread = self._threads.setdefault(key, new)  # Atomic, so of several first calls only one starts a thread.
+            if thread is new:
+                new.start()
+        except BaseException:  # After Ctrl-C, later calls would wait for a thread that may never have started.
+            _forget(self._threads, key, new)
+            new.stop()
+            raise
+        if self._is_closed:  # `close` may have missed it.
+            thread.stop()
         return thread
 
     def close(self) -> None:
@@ -220,6 +260,11 @@ class BlockingRunner:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a SyncKeyClient can't be pickled: create one in each process that isn't forked")
+
+
+def _forget(started: dict[Hashable, LoopThread], key: Hashable, thread: LoopThread) -> None:
+    if started.get(key) is thread:
+        started.pop(key, None)
 
 
 def _stop_all(started: dict[Hashable, LoopThread]) -> list[LoopThread]:

@@ -5,14 +5,15 @@ memory, and costs the blocking client one thread switch for each chunk. Each ite
 timeout, retries and audit record. The connection batches them.
 """
 
-import inspect
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final, Generic, TypeVar, cast
+from numbers import Number
+from typing import Any, Final, Generic, TypeVar
 
-from keycluster.client.calls import Calls, to_bytes
+import anyio.lowlevel
+
+from keycluster.client.calls import to_bytes
 from keycluster.client.errors import ClientClosed
 from keycluster.client.region import Region
 from keycluster.client.runtime import Event, current_runtime
@@ -24,18 +25,18 @@ CONCURRENCY: Final = 512
 CONCURRENCY_MAX: Final = 16_384
 CHUNKS_AHEAD: Final = 4
 """Two chunks are in flight, so that the node works on one while the client works on the other. Two more wait."""
+TEXT_CONCURRENCY_MAX: Final = 16
+"""The text methods sign and verify on the event loop. Each pass of the loop may run all workers, while others wait."""
 _NOT_FOR_MAP: Final = ("open", "aclose", "encrypt_stream", "decrypt_stream")
 """A stream's files would still be in use after the caller has left the loop."""
 
 
-def check_arguments(method: Any, concurrency: int) -> Callable[..., Awaitable[Any]]:
-    """Returns `method` if it is an operation or a text method of an async client. Raises TypeError or ValueError."""
-    is_call = isinstance(getattr(method, "__self__", None), Calls) and inspect.iscoroutinefunction(method)
-    if not is_call or method.__name__ in _NOT_FOR_MAP:
-        raise TypeError("map takes an operation of this client, such as `client.encrypt`, or one of its text methods")
+def check_arguments(method: Any, concurrency: int, *, is_own: bool) -> None:
+    """`is_own`: whether `method` is one of the client's calls. Raises TypeError or ValueError."""
+    if not is_own or method.__name__ in _NOT_FOR_MAP:
+        raise TypeError("map takes an operation of this client, such as `client.encrypt`, or a text method, unwrapped")
     if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
         raise ValueError(f"concurrency must be 1 to {CONCURRENCY_MAX:,}, not {concurrency!r}")
-    return cast("Callable[..., Awaitable[Any]]", method)
 
 
 class ItemReader:
@@ -102,7 +103,7 @@ def _copied(arguments: Arguments) -> dict[str, Any]:
             copy[name] = dict(value)
         elif isinstance(value, list):
             copy[name] = list(value)
-        else:
+        elif not isinstance(value, Number):  # NumPy's numbers are buffers too.
             with suppress(TypeError):
                 copy[name] = to_bytes(name, value)
     return copy
@@ -123,7 +124,8 @@ class Workers(Generic[R]):
     def __init__(self, method: Callable[..., Awaitable[R]], region: Region, concurrency: int) -> None:
         self._method = method
         self._region = region
-        self._concurrency = concurrency
+        self._is_text = method.__name__ in ("encrypt_text", "decrypt_text")
+        self._concurrency = min(concurrency, TEXT_CONCURRENCY_MAX) if self._is_text else concurrency
         self._chunk_size = max(1, 2 * concurrency // CHUNKS_AHEAD)
         self._chunks = deque[_Chunk]()
         self._waiting = deque[tuple[_Chunk, int, Arguments]]()
@@ -160,6 +162,8 @@ class Workers(Generic[R]):
                 chunk.missing -= 1
                 if not chunk.missing:
                     chunk.done.set()
+                if self._is_text:
+                    await anyio.lowlevel.checkpoint()  # A hit in the data key cache doesn't yield.
         except BaseException:  # Only closing the client cancels a worker.
             self._wake_caller()
             raise
@@ -196,22 +200,3 @@ class AsyncResults(AsyncIterator[R | Exception]):
 
     def __del__(self) -> None:
         self._workers.is_abandoned = True
-
-
-def blocking_results(
-    workers: Workers[R],
-    reader: ItemReader,
-    items: Iterator[Arguments],
-    run: Callable[[Callable[[], Awaitable[Any]]], Any],
-) -> Iterator[R | Exception]:
-    """`run` blocks while the client's event loop awaits a function."""
-    try:
-        while True:
-            reader.read(items)
-            if reader.is_done():
-                return
-            results = run(partial(workers.exchange, reader.take()))
-            reader.note_results(len(results))
-            yield from results
-    finally:
-        workers.is_abandoned = True

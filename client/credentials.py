@@ -15,12 +15,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
-from keycluster.client.threads import start_beside_application
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.dialling.threads import start_helper
 from keycluster.cluster.text import read_text
 
 if TYPE_CHECKING:
@@ -287,7 +288,7 @@ async def in_thread(work: Callable[[], T]) -> T:
 
     if sum(thread.name == _THREAD_NAME for thread in threading.enumerate()) >= THREADS_MAX:
         raise CredentialsUnavailable(f"{THREADS_MAX} earlier reads of credentials are still waiting")
-    start_beside_application(threading.Thread(target=copy_context().run, args=(run,), name=_THREAD_NAME, daemon=True))
+    start_helper(partial(copy_context().run, run), _THREAD_NAME)
     while not result.done():  # noqa: ASYNC110
         await anyio.sleep(backoff.take())
     return result.result()

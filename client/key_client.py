@@ -4,6 +4,7 @@ Envelope encryption and the IAM operations are imported on first use. They would
 time.
 """
 
+import inspect
 import math
 import os
 import weakref
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from keycluster.client.aliases import call_with_alias, needs_lookup
 from keycluster.client.bulk import CONCURRENCY, AsyncResults, ItemReader, Workers, check_arguments
-from keycluster.client.calls import Operation, R
+from keycluster.client.calls import Calls, Operation, R
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
@@ -270,14 +271,16 @@ class KeyClient(RegionOperations):
 
         `method` is one of this client's operations, `encrypt_text` or `decrypt_text`. An item has the keyword arguments
         of one call, and `common` those of all: `client.map(client.encrypt, [{"plaintext": b"a"}], key_id=key)`.
-        `timeout` applies to each call from its start.
+        Each call has its own timeout, from its start.
 
         At most `concurrency` calls are in flight (512; up to 16,384), and they may execute in any order. Lower it for
         slow operations or large values. Twice as many items are read ahead, and may be executed even if the loop ends
         early. An exception from `items` is raised after the results of the earlier items. Closing the client ends the
-        loop with `ClientClosed`.
+        loop with `ClientClosed`. The text methods are limited by this process's CPU, so at most 16 run at a time.
         """
-        workers = Workers[R](check_arguments(method, concurrency), self._region, concurrency)
+        is_own = isinstance(getattr(method, "__self__", None), Calls) and inspect.iscoroutinefunction(method)
+        check_arguments(method, concurrency, is_own=is_own)
+        workers = Workers(method, self._region, concurrency)
         return AsyncResults(workers, ItemReader(common, concurrency), items)
 
     def statistics(self) -> tuple[NodeStatistics, ...]:

@@ -14,9 +14,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from keycluster.client import system, threads
+from keycluster.client import system
 from keycluster.client.key_client import KeyClient
 from keycluster.client.transport import SOCKET_READ_BYTES
+from keycluster.cluster.dialling import threads
 from keycluster.cluster.dialling.clock import monotonic
 
 STOP_SECONDS_MAX: Final = 2.0
@@ -57,6 +58,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
         return monotonic()
 
     async def create_connection(self, *arguments: Any, **options: Any) -> Any:
+        transport: Any
         transport, protocol = await super().create_connection(*arguments, **options)
         transport.max_size = SOCKET_READ_BYTES  # For asyncio's 256 KiB, glibc maps and unmaps memory at each read.
         return transport, protocol
@@ -65,7 +67,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
 class LoopThread:
     """Runs posted callbacks in order, once the client is open. Those that are left when it ends never run."""
 
-    def __init__(self, client: KeyClient, on_end: Callable[[], object]) -> None:
+    def __init__(self, client: KeyClient, on_end: Callable[["LoopThread"], None]) -> None:
         self.client = client
         self._on_end = on_end
         self.failure: BaseException | None = None
@@ -136,7 +138,7 @@ class LoopThread:
             self._end(None)
 
     def _end(self, failure: BaseException | None) -> None:
-        self._on_end()
+        self._on_end(self)
         self.failure, self._has_ended = failure, True
         self._posted.clear()
         _unfinished.discard(self)

@@ -197,15 +197,15 @@ def follow_region(nodes: list[KnownNode], told: Iterable[NodeAddress], az: str |
 def follow_file(pool: NodePool, added: Iterable[NodeAddress], az: str | None, jitter: random.Random) -> None:
     """Adopts the addresses that are new in the endpoints file.
 
-    A wrong file must not break a running client. So connections stay open, a node keeps its old address as a fallback,
+    A wrong file must not break a running client. So a node keeps its address for as long as that works,
     and only the region's own list removes nodes.
     """
     for address in added:
         node = pool.by_name.get(address.node)
         if node is None or node.is_gone:
             pool.by_name[address.node] = _insert(pool.nodes, address, az, jitter)
-        elif address != node.address:
-            node.address, node.other_address = address, node.address
+        else:
+            node.learn_address(address)
 
 
 def _insert(nodes: list[KnownNode], address: NodeAddress, az: str | None, jitter: random.Random) -> KnownNode:

@@ -6,8 +6,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
-from keycluster.client.blocking import BlockingMethods, BlockingRunner
-from keycluster.client.bulk import CONCURRENCY, ItemReader, Workers, blocking_results, check_arguments
+from keycluster.client import sync_operations
+from keycluster.client.blocking import BlockingRunner
+from keycluster.client.bulk import CONCURRENCY, ItemReader, Workers, check_arguments
 from keycluster.client.calls import R
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
@@ -139,16 +140,15 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         **common: Any,
     ) -> Iterator[R | Exception]:
         """Like `KeyClient.map`, blocking. `items` is read in the calling thread, so it may be a database cursor."""
-        owner, thread = getattr(method, "__self__", None), self._runner.thread()
-        is_own = isinstance(owner, BlockingMethods) and owner._runner is self._runner
-        original = getattr(owner._select(thread.client), method.__name__, None) if owner and is_own else None
-        workers = Workers[R](check_arguments(original, concurrency), thread.client._region, concurrency)
-        return blocking_results(
-            workers,
-            ItemReader(common, concurrency),
-            iter(items),
-            lambda step: self._runner.run(lambda _: step(), thread=thread),
-        )
+        owner: Any = getattr(method, "__self__", None)
+        # The async method of that name runs, so a subclass's override would be skipped.
+        is_own = getattr(owner, "_runner", None) is self._runner and method.__globals__ is vars(sync_operations)
+        check_arguments(method, concurrency, is_own=is_own)
+
+        def new_workers(client: KeyClient) -> Workers[R]:
+            return Workers(getattr(owner._select(client), method.__name__), client._region, concurrency)
+
+        return self._runner.map(new_workers, ItemReader(common, concurrency), iter(items))
 
     def statistics(self) -> tuple[NodeStatistics, ...]:
         """Returns the state of each node as this process sees it, preferred nodes first."""

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from keycluster.cluster.dialling.clock import monotonic
 
@@ -48,6 +49,12 @@ def process_identity() -> tuple[int, int]:
     The process id alone may be reused. A count of forks alone misses those that skip Python's hooks, as uWSGI's do.
     """
     return os.getpid(), len(_forks)
+
+
+def will_fork_without_hooks() -> bool:
+    """Whether this is the process from which uWSGI forks its workers."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "masterpid") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
 
 
 def disable_core_dumps() -> None:

@@ -4,7 +4,8 @@ import inspect
 import io
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Literal, Protocol, TypeVar, cast
+from contextvars import ContextVar
+from typing import Any, Final, Literal, Protocol, TypeVar, cast
 
 import anyio.to_thread
 from anyio.abc import ByteReceiveStream, ByteSendStream, ObjectReceiveStream, ObjectSendStream
@@ -12,6 +13,9 @@ from anyio.abc import ByteReceiveStream, ByteSendStream, ObjectReceiveStream, Ob
 from keycluster.client.calls import to_bytes
 
 T = TypeVar("T")
+
+RUN_BLOCKING: Final = ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]]]("runs a stream's blocking work")
+"""Set by the blocking client, whose caller is idle anyway. anyio's workers hang if gevent has patched their queue."""
 
 
 class Source(Protocol):
@@ -147,4 +151,4 @@ def _taken(answer: object, offered: int) -> int:
 
 async def in_thread(work: Callable[[], T]) -> T:
     """Runs `work` in a worker thread. A cancelled caller waits for it, so that two threads never share a file."""
-    return await anyio.to_thread.run_sync(work)
+    return cast("T", await RUN_BLOCKING.get(anyio.to_thread.run_sync)(work))

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final, Generic, TypeVar
 
-from keycluster.client.related_keys import are_related, multi_region_id, region_of, related_key
+from keycluster.client.related_keys import are_related, in_region, multi_region_id, region_of, related_key
 
 __all__ = ["OUTAGE_SECONDS", "RegionList", "are_related"]
 
@@ -34,6 +34,10 @@ class RegionList(Generic[C]):
 
     def note_outage(self, region: str) -> None:
         self._last_until[region] = self._now() + OUTAGE_SECONDS
+
+    def alias_to_ask(self, region: str, alias: str) -> str:
+        """An alias ARN of a listed region stands for that account's alias of the same name in each one."""
+        return in_region(alias, region=region) if region_of(alias) in self._clients else alias
 
     def arn_to_ask(self, region: str, arn: str) -> str | None:
         """Returns the key to name in `region` for a data key under `arn`, or None if that region can't have it.

@@ -350,7 +350,7 @@ async def _unwrap(
             arn = regions.arn_to_ask(region, named)
             if arn is None:
                 continue
-            ask = partial(_open_data_key, client, arn, alias, blob, context)
+            ask = partial(_open_data_key, client, arn, alias and regions.alias_to_ask(region, alias), blob, context)
             try:
                 if cache is None:
                     return await ask(), arn

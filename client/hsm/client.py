@@ -58,7 +58,7 @@ from keycluster.cluster.wire.hsm_officer import MEMBER_RECORDS_MAX, ReadMembers
 TIMEOUT_S: Final = 20.0
 """The default time limit for a call."""
 FIRST_TIMEOUT_S: Final = 2.0
-"""The time after which a member counts as hung. It doubles with each round, in case all members are merely slow."""
+"""The time after which a member counts as hung. It doubles after each slow failure, in case all are merely slow."""
 LOG_IN_S_MAX: Final = 30.0
 WRITE_S_MAX: Final = 15.0
 """Timeout for an update. The member waits up to 5 s for each other member."""
@@ -90,6 +90,8 @@ class HsmClient:
 
     def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:
         """`timeout_s` limits each call, including its login and its wait for a free connection.
+
+        The members share that time, so allow at least five times as long as the slowest operation takes.
 
         A call that creates an object starts no new round through the members after that time, but waits up to 180 s
         longer for a slow token. With 0, every call makes one such round. `objects`, `use_all` and `random_bytes` have
@@ -379,6 +381,7 @@ class HsmClient:
             while untried := [each for each in self._members.addresses if each not in errors]:
                 # A hung member must leave time for the others.
                 member, share_s = untried[0], min(timeout_s, seconds_until(deadline) / min(len(untried), 2))
+                began = monotonic()
                 try:
                     with self._connection(member, share_s, deadline) as connection:
                         result = self._send(connection, send, share_s)
@@ -387,6 +390,8 @@ class HsmClient:
                     if isinstance(error, HsmRefusal) and not _may_succeed_elsewhere(error):
                         break
                     self._discover_at = 0.0  # The members may have changed.
+                    if monotonic() - began > share_s / 2:
+                        timeout_s = min(timeout_s * 2, max(self._timeout_s, timeout_s))
                 else:
                     if errors:
                         self._prefer(member)
@@ -402,7 +407,6 @@ class HsmClient:
                 reasons = "; ".join(sorted(f"{member.node}: {error}" for member, error in errors.items()))
                 raise HsmUnavailable(f"no member of {credentials.cluster_id} is available ({reasons})")
             time.sleep(backoff.take())
-            timeout_s = min(timeout_s * 2, max(self._timeout_s, timeout_s))
 
     def _read_again(self) -> HsmCredentials:
         """Adopts the credentials file if it was replaced by another for the same user. Returns those in use."""

@@ -21,6 +21,7 @@ import msgspec
 
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.dialling.clock import monotonic
+from keycluster.cluster.dialling.threads import start_helper
 
 LOOKUP_S_MAX: Final = 30.0
 """Enough for glibc, which tries up to three name servers twice, for 5 s each."""
@@ -141,7 +142,7 @@ class Resolver:
             if host not in self._lookups and len(self._lookups) < LOOKUPS_MAX:
                 lookup = _Lookup(monotonic() + (PATIENCE_S if host in self._known else LOOKUP_S_MAX))
                 with suppress(RuntimeError):  # The process can't start any more threads.
-                    threading.Thread(target=self._look_up, args=(host, lookup), name="lookup", daemon=True).start()
+                    start_helper(lambda: self._look_up(host, lookup), "lookup")
                     self._lookups[host] = lookup
             return self._lookups.get(host) or _Lookup(0.0, failure="too many lookups are in flight")
 

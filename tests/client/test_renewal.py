@@ -22,6 +22,7 @@ from keycluster.client import renewal
 from keycluster.client.environment import REAL
 from keycluster.cluster.wire.frames import Refused
 from tests.support.client.fake_region import REGION, SECRET, drop, echo, hold
+from tests.support.region.dev_region import free_port
 from tests.support.waiting import until
 
 STARTING = Refused("KeyUnavailableException", "starting", True)
@@ -300,8 +301,9 @@ def test_a_client_follows_the_files_addresses(run, region_of, clock, tmp_path, n
                 write_file(tmp_path, region, ports={name: new.port})
                 await client.create_key()
                 assert new.senders == ["old"]
-                write_file(tmp_path, region, "new", ports={name: old.port})  # A wrong address breaks nothing.
-                await switched(client, "new")
+                for key in ("new", "newer"):  # Wrong addresses break nothing.
+                    write_file(tmp_path, region, key, ports={name: free_port()})
+                    await switched(client, key)
                 await client.create_key()
 
     run(main)

@@ -6,11 +6,13 @@ import inspect
 import json
 import subprocess
 import sys
+from itertools import pairwise
 
 import pytest
+import trio
 
-from keycluster import Credentials, DataKeyCacheLimits, SyncKeyClient, errors
-from keycluster.client import operations
+from keycluster import Credentials, DataKeyCacheLimits, KeyClient, SyncKeyClient, errors
+from keycluster.client import bulk, operations
 from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.region.dev_region import dev_region
 
@@ -135,3 +137,26 @@ def test_a_dash_is_a_standard_stream_in_the_data_commands(region, client, tmp_pa
     data("decrypt-file - ./-", message)
     assert data(f"verify --key {pair} --in ./- --signature -", signature).startswith(b"valid")
     data(f"verify --key {pair} --signature -", signature, status=2)
+
+
+async def test_map_lets_other_tasks_run_between_cache_hits(region):
+    done, seen = [], []
+
+    class Counting(KeyClient):
+        async def encrypt_text(self, **arguments):
+            done.append(await super().encrypt_text(**arguments))
+
+    async def watch():
+        while True:
+            seen.append(len(done))
+            await trio.lowlevel.checkpoint()
+
+    client = Counting.from_endpoints(region.endpoints_file, data_key_cache=DataKeyCacheLimits(seconds_max=60))
+    async with client, trio.open_nursery() as nursery:
+        key = (await client.create_key()).key_metadata.key_id
+        nursery.start_soon(watch)
+        assert [one async for one in client.map(client.encrypt_text, [{"plaintext": b""}] * 100, key_id=key)] == [
+            None
+        ] * 100
+        nursery.cancel_scope.cancel()
+    assert max(after - before for before, after in pairwise([*seen, 100])) <= 2 * bulk.TEXT_CONCURRENCY_MAX

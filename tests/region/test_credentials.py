@@ -199,7 +199,7 @@ set_up_logging("info", json=True)
 renewal.CHECK_SECONDS = 0.01
 file = pathlib.Path({str(user.file)!r})
 with SyncKeyClient.from_endpoints(file) as client:
-    region = client._runner.thread().client._region
+    region = client._runner.acquire().client._region
     for _ in range(2):
         file.rename(file.with_name("away"))
         wait_for(lambda: region._failure)

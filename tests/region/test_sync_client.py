@@ -16,7 +16,8 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
+from types import MethodType
 from unittest.mock import patch
 
 import pytest
@@ -217,7 +218,8 @@ def test_map_reads_a_cursor_in_the_calling_thread(client, key):
     assert [int(one.plaintext) for one in opened] == list(range(40))
     texts = client.map(client.encrypt_text, [{"plaintext": "a"}], key_id=key)
     assert list(client.map(client.decrypt_text, ({"text": text} for text in texts))) == [b"a"]
-    for method in (print, client.close, client.encrypt_stream):
+    override = MethodType(wraps(SyncKeyClient.encrypt)(lambda self, **_: None), client)
+    for method in (print, override, client.close, client.encrypt_stream):
         with pytest.raises(TypeError, match="an operation of this client"):
             client.map(method, [])
 
@@ -226,7 +228,7 @@ def test_a_blocked_thread_delays_no_call_and_sends_no_late_write(region, key):
     release = threading.Event()
     with closing(SyncKeyClient.from_endpoints(region.endpoints_file, timeout=0.05)) as client:
         client.list_keys(timeout=30)
-        client._runner.thread().post(partial(release.wait, 60))
+        client._runner.acquire().post(partial(release.wait, 60))
         for call in (partial(client.disable_key, key_id=key), partial(client.encrypt_text, b"x", key_id=key)):
             with pytest.raises(errors.DeadlineExceeded, match="thread is blocked"):
                 call()
@@ -263,7 +265,9 @@ def test_a_thread_that_fails_to_start_is_replaced(region):
         assert client.sts.get_caller_identity().account
 
 
-@pytest.mark.parametrize("host", ["gevent", "late_gevent", "fork_without_hooks", "frozen_clock", "exit"])
+@pytest.mark.parametrize(
+    "host", ["gevent", "late_gevent", "partial_gevent", "fork_without_hooks", "frozen_clock", "exit"]
+)
 def test_it_works_in_a_process_with(region, host, tmp_path):
     command = [sys.executable, "-P", TESTS / "support/client/host_processes.py", host, region.endpoints_file]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)

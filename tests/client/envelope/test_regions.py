@@ -28,3 +28,12 @@ def test_a_region_that_was_down_is_tried_last_for_a_while():
     assert [name for name, _ in regions.in_order()] == ["b", "c", "a"]
     clock[0] += OUTAGE_SECONDS
     assert [name for name, _ in regions.in_order()] == ["a", "b", "c"]
+
+
+def test_only_a_listed_regions_alias_arn_stands_for_the_others():
+    regions, arn = RegionList({"a": None, "b": None}), "arn:aws:kms:{}:123456789012:alias/x".format
+    assert [regions.alias_to_ask("b", one) for one in (arn("a"), arn("c"), "alias/x")] == [
+        arn("b"),
+        arn("c"),
+        "alias/x",
+    ]

@@ -4,15 +4,16 @@ import sys
 import warnings
 
 warnings.filterwarnings("ignore", "Monkey-patching ssl|This process .* is multi-threaded")
-if sys.argv[1] == "gevent":
+if sys.argv[1] in ("gevent", "partial_gevent"):
     import gevent.monkey
 
-    gevent.monkey.patch_all()
+    gevent.monkey.patch_all(thread=sys.argv[1] == "gevent", select=sys.argv[1] == "gevent")
 
 # ruff: noqa: E402
 import asyncio
 import atexit
 import ctypes
+import gc
 import io
 import json
 import os
@@ -24,6 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from keycluster import BotocoreChain, SyncKeyClient, errors, read_endpoints
+from keycluster.cluster.dialling.resolver import RESOLVER
 
 ENDPOINTS = read_endpoints(sys.argv[2])
 client = SyncKeyClient(ENDPOINTS, timeout=30)
@@ -71,7 +73,36 @@ def use_greenlets():
     assert asyncio._get_running_loop() is None  # Django's test for an async context.
 
 
+def close_during_a_lookup():
+    def descriptors():
+        gc.collect()
+        return len(os.listdir("/dev/fd"))
+
+    getaddrinfo, is_closed, before = socket.getaddrinfo, False, descriptors()
+
+    def slowly(_host, *arguments, **options):
+        while not is_closed:
+            time.sleep(0.01)
+        return getaddrinfo("127.0.0.1", *arguments, **options)
+
+    def use_once():
+        with client_of_a_silent_node() as silent, raises(errors.NodesUnreachable):
+            silent.list_keys(timeout=0.1)
+
+    socket.getaddrinfo = slowly
+    use_once()
+    socket.getaddrinfo, is_closed = getaddrinfo, True
+    assert RESOLVER.resolve_blocking("localhost", 10)
+    assert descriptors() <= before
+
+
+def with_partial_gevent():
+    use_greenlets()
+    print("passed")
+
+
 def with_gevent():
+    close_during_a_lookup()
     use_greenlets()
     in_child(os.fork)
     with client_of_a_silent_node() as silent, raises(gevent.Timeout), gevent.Timeout(0.05):
@@ -96,7 +127,7 @@ def with_late_gevent():
 
 
 def with_fork_without_hooks():
-    time.sleep(0.1)  # Such a fork leaves the interpreter's lock unusable if another thread is waiting for it.
+    time.sleep(0.1)  # Such a fork is safe only while other threads are idle. test_app_servers.py covers uWSGI's.
     in_child(ctypes.PyDLL(None).fork)
     print("passed")
 

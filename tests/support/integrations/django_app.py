@@ -1,6 +1,8 @@
 """A Django application and a Celery task that each mix KMS calls with database queries."""
 
 import os
+import sys
+import threading
 
 from celery import Celery
 from django.conf import settings
@@ -18,6 +20,7 @@ settings.configure(
 
 client = SyncKeyClient.from_endpoints(os.environ["KEYCLUSTER_ENDPOINTS"], az=os.environ["AZ"], timeout=30)
 signer = load_private_key(client, "alias/signer")  # A call before the server forks.
+assert "uwsgi" not in sys.modules or threading.active_count() == 1, "a thread could make a forked worker hang"
 
 celery = Celery(broker="filesystem://", backend=f"file://{os.getcwd()}/results")
 celery.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "polling_interval": 0.05}

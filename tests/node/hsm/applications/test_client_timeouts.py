@@ -2,6 +2,7 @@
 
 import socket
 import ssl
+from functools import partial
 from types import SimpleNamespace
 
 import freezegun
@@ -38,6 +39,20 @@ async def test_hung_members_cost_at_most_the_timeout(tmp_path, monkeypatch, time
             with pytest.raises(HsmUnavailable, match=text):
                 await call()
             assert trio.current_time() - began < timeout_s + 0.01
+
+
+@pytest.mark.virtual_time
+async def test_an_operation_may_take_a_quarter_of_the_timeout(tmp_path, monkeypatch):
+    async def slowly(operate, *arguments, **options):
+        await trio.sleep(5)
+        return await operate(*arguments, **options)
+
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        alice = await cluster.user("alice", timeout_s=20)
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, Attributes(label="tls"))
+        for node in cluster.hsm.running.values():
+            monkeypatch.setattr(node.token, "operate", partial(slowly, node.token.operate))
+        await sign_and_verify(alice, key)
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
+from importlib import import_module
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from keycluster.cluster.dialling.clock import monotonic
@@ -22,10 +23,10 @@ JOIN_POLL_SECONDS: Final = 0.002
 _APPLICATION_HUB: Final = ContextVar[Any]("gevent's hub in the thread that started this one", default=None)
 
 
-def is_patched() -> bool:
-    """Whether gevent has replaced threads with greenlets."""
+def is_patched(module: str) -> bool:
+    """Whether gevent has patched this module. An application may leave some out."""
     monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
+    return monkey is not None and bool(monkey.is_module_patched(module))
 
 
 class Inbox(Protocol[T]):
@@ -37,7 +38,7 @@ class Inbox(Protocol[T]):
 
 
 def new_inbox() -> Inbox[Any]:
-    return _GreenletInbox() if is_patched() else queue.SimpleQueue()
+    return _GreenletInbox() if is_patched("threading") or is_patched("queue") else queue.SimpleQueue()
 
 
 class _GreenletInbox(Generic[T]):
@@ -46,7 +47,7 @@ class _GreenletInbox(Generic[T]):
     def __init__(self) -> None:
         gevent = sys.modules["gevent"]
         self._items = deque[T]()
-        self._hub, self._arrived = gevent.get_hub(), gevent.event.Event()
+        self._hub, self._arrived = gevent.get_hub(), import_module("gevent.event").Event()
 
     def put(self, item: T, /) -> None:
         self._items.append(item)
@@ -63,17 +64,18 @@ class _GreenletInbox(Generic[T]):
 
 def start_real_thread(target: Callable[[], None], name: str) -> Callable[[float], None]:
     """Starts a daemon thread of the operating system, and returns its `join`. Raises RuntimeError."""
-    if not is_patched():
+    if not is_patched("threading"):
         thread = threading.Thread(target=target, name=name, daemon=True)
         thread.start()
         return thread.join
     gevent, has_ended = sys.modules["gevent"], False
+    handed_over = [target]  # gevent keeps the frame of `run` after the thread's end, so that must not refer to it.
 
     def run(application_hub: object) -> None:
         nonlocal has_ended
         _APPLICATION_HUB.set(application_hub)
         try:
-            target()
+            handed_over.pop()()
         finally:
             gevent.get_hub().destroy(destroy_loop=True)  # The patched sockets have given this thread its own hub.
             has_ended = True
@@ -87,13 +89,12 @@ def start_real_thread(target: Callable[[], None], name: str) -> Callable[[float]
     return join
 
 
-def start_beside_application(thread: threading.Thread) -> None:
-    """Starts a thread. Under gevent it becomes one of the application's greenlets, even from a real thread.
-
-    Only those can start programs, such as a `credential_process`, and only those outlive the client's own hub.
-    """
-    hub = _APPLICATION_HUB.get()
+def start_helper(target: Callable[[], None], name: str) -> None:
+    """Runs blocking work in a daemon thread or greenlet that outlives the caller's thread. Raises RuntimeError."""
+    hub, thread = _APPLICATION_HUB.get(), threading.Thread(target=target, name=name, daemon=True)
     if hub is None:
         thread.start()
-    else:
+    elif hub.loop.default:  # The main thread's. Only its greenlets can start a program, such as a `credential_process`.
         hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, thread.start)
+    else:  # Another thread's hub may never run again.
+        start_real_thread(target, name)
