@@ -20,6 +20,7 @@ from keycluster.cluster.dialling.clock import monotonic
 T = TypeVar("T")
 
 JOIN_POLL_SECONDS: Final = 0.002
+HUB_SECONDS_MAX: Final = 1.0
 _APPLICATION_HUB: Final = ContextVar[Any]("gevent's hub in the thread that started this one", default=None)
 
 
@@ -69,15 +70,16 @@ def start_real_thread(target: Callable[[], None], name: str) -> Callable[[float]
         thread.start()
         return thread.join
     gevent, has_ended = sys.modules["gevent"], False
-    handed_over = [target]  # gevent keeps the frame of `run` after the thread's end, so that must not refer to it.
 
     def run(application_hub: object) -> None:
         nonlocal has_ended
         _APPLICATION_HUB.set(application_hub)
         try:
-            handed_over.pop()()
+            target()
         finally:
-            gevent.get_hub().destroy(destroy_loop=True)  # The patched sockets have given this thread its own hub.
+            hub = gevent.get_hub()  # The patched sockets have given this thread its own.
+            hub.join(HUB_SECONDS_MAX)  # A hub that is destroyed within its loop leaks this frame, and so `target`.
+            hub.destroy(destroy_loop=True)
             has_ended = True
 
     def join(seconds: float) -> None:
