@@ -70,7 +70,9 @@ def _is_in_chosen_tiers(item: pytest.Item) -> bool:
 
 def _is_repeated_at_night(item: pytest.Item) -> bool:
     """Whether CI may skip the test, or gives it the same Hypothesis examples every time."""
-    return item.get_closest_marker("needs_host") is not None or is_hypothesis_test(getattr(item, "obj", None))
+    function = getattr(item, "obj", None)
+    has_nested_property = "given" in getattr(getattr(function, "__code__", None), "co_names", ())
+    return item.get_closest_marker("needs_host") is not None or is_hypothesis_test(function) or has_nested_property
 
 
 def _why_inapplicable(item: pytest.Item) -> str | None:
