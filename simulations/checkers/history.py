@@ -141,7 +141,7 @@ class Call:
     account: str = ""
     """The caller's account. Empty if the run has only one, and for actions that the region takes by itself."""
     follows_correction: bool = False
-    """Whether cluster time was set back before the response. That ends sessions and tokens, and moves dates back."""
+    """Whether cluster time was set back before the response. That ends sessions and tokens, and moves dates."""
 
     @property
     def kind(self) -> OutcomeKind:

@@ -12,7 +12,9 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from keycluster.cluster.types import SECOND
 from keycluster.simulations.checkers.history import Call, OutcomeKind
+from keycluster.simulations.faults import LEAPT_NS_MAX
 
 ABSENT_STATE: Final = ""
 ENABLED: Final = "Enabled"
@@ -191,14 +193,18 @@ def _described(key: Key, call: Call) -> Key | None:
     date = metadata.get("DeletionDate")
     if (date is not None) is not (key.state == PENDING):
         return None
-    if (
-        date is not None
-        and key.deletion_date not in (None, date)
-        and not (call.follows_correction and date < key.deletion_date)
-    ):
+    if date is not None and not _may_be_deletion_date(key, date, call):
         return None
     taught = _taught_material(key, metadata.get("CurrentKeyMaterialId"))
     return None if taught is None else taught._replace(deletion_date=date)
+
+
+def _may_be_deletion_date(key: Key, date: float, call: Call) -> bool:
+    """A correction of time moves dates back. If the clocks then make it up, dates move forward by up to that much,
+    including those that were set in between (decisions/time.md, 2 and 3)."""
+    if key.deletion_date is None or date == key.deletion_date:
+        return True
+    return call.follows_correction and date <= key.deletion_date + LEAPT_NS_MAX / SECOND
 
 
 def _taught_material(key: Key, material: str | None) -> Key | None:

@@ -155,6 +155,25 @@ def test_key_is_not_destroyed_before_its_date() -> None:
         check(script)
 
 
+@pytest.mark.parametrize(
+    ("is_corrected", "shift", "check"),
+    [
+        (False, 0, _good),
+        (False, -900, _bad),
+        (False, 900, _bad),
+        (True, -900, _good),
+        (True, 900, _good),
+        (True, 1e6, _bad),
+    ],
+)
+def test_only_a_correction_of_time_moves_a_deletion_date(is_corrected, shift, check) -> None:
+    script = KeyScript()
+    script.history.is_time_corrected = is_corrected
+    script.change("ScheduleKeyDeletion", ok({"KeyId": KEY, "DeletionDate": 1_000.0}))
+    script.describe(KeyState="PendingDeletion", Enabled=False, DeletionDate=1_000.0 + shift)
+    check(script)
+
+
 def test_key_of_an_unanswered_creation_may_be_there() -> None:
     """It must match that creation's parameters. Without such a creation, the key is a violation."""
     script = KeyScript()
