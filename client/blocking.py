@@ -90,7 +90,7 @@ class BlockingCall:
             try:
                 item = self._inbox.get(timeout=0 if failure else WAKE_SECONDS)
             except queue.Empty:
-                pass
+                self._thread.wake()
             else:
                 if isinstance(item, tuple):
                     return item

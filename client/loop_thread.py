@@ -22,37 +22,16 @@ from keycluster.cluster.dialling.clock import monotonic
 
 STOP_SECONDS_MAX: Final = 2.0
 """The longest wait for the thread's end. Closing its connections takes up to half a second."""
-SKIPPED_POLLS_MAX: Final = 3
 _WAKE_BYTES_MAX: Final = 4_096
 
 _unfinished: Final[set["LoopThread"]] = set()
 """A forked child keeps its parent's entries alive, because their finalizers would use the parent's connections."""
 
 
-# Not epoll or kqueue: their state is in the kernel, where a forked child could change or close it.
-_PlainSelector: Any = getattr(selectors, "PollSelector", selectors.SelectSelector)
-
-
-class _Selector(_PlainSelector):  # type: ignore[misc]
-    """Skips most of the polls that the event loop makes while it has callbacks to run.
-
-    A call takes eight passes of the loop, of which only two wait for I/O. Each poll hands the interpreter's lock to
-    another thread, and has to wait to get it back.
-    """
-
-    _skipped = 0
-
-    def select(self, timeout: float | None = None) -> Any:
-        if timeout == 0 and self._skipped < SKIPPED_POLLS_MAX:
-            self._skipped += 1
-            return []
-        self._skipped = 0
-        return super().select(timeout)
-
-
 class _EventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        super().__init__(_Selector())
+        # Not epoll or kqueue: their state is in the kernel, where a forked child could change or close it.
+        super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
 
     def time(self) -> float:
         return monotonic()
@@ -106,12 +85,20 @@ class LoopThread:
         """Runs `callback` on the event loop, unless the thread ends first."""
         if self.is_alive:
             self._posted.append(callback)
+            with suppress(IndexError):  # The loop has run it already.
+                if self._posted[0] is callback:  # One wake-up serves the whole queue.
+                    self.wake()
+
+    def wake(self) -> None:
+        """Makes the loop run its queue. Call it while waiting: Ctrl-C may have interrupted the `post` at the head."""
+        if self._posted and self.is_alive:
             with suppress(BlockingIOError):  # The socket is full of earlier wake-ups.
                 self._wake_sender.send(b"\0")
 
     def stop(self) -> None:
         """Cancels all tasks and closes the client, without waiting."""
         self.post(self._stopping.set)
+        self.wake()
 
     def join(self) -> None:
         if self.is_alive and not self.is_current:

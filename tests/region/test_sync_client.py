@@ -237,6 +237,15 @@ def test_a_blocked_thread_delays_no_call_and_sends_no_late_write(region, key):
         assert client.describe_key(key_id=key, timeout=30).key_metadata.enabled
 
 
+def test_an_interrupted_wake_up_does_not_stall_later_calls(client):
+    with (
+        patch.object(client._runner.acquire(), "wake", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        client.list_keys()
+    assert client.sts.get_caller_identity().account
+
+
 def test_only_a_request_is_limited_by_the_timeout(region):
     call = BlockingCall()
 

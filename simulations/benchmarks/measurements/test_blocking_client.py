@@ -11,7 +11,7 @@ from tests.support.region.dev_region import dev_region
 from tests.support.released import released_python
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
-ROUNDS = 10
+ROUNDS = 20
 
 START = """
 import re, sys, time
