@@ -25,7 +25,6 @@ from keycluster.cluster.dialling.threads import start_helper
 from keycluster.cluster.text import read_text
 
 if TYPE_CHECKING:
-    from keycluster.client.endpoints import NodeAddress
     from keycluster.client.sts import StsOperations
     from keycluster.cluster.wire import sts as wire
 
@@ -124,7 +123,8 @@ class Following:
     """The last content that worked."""
     file: Path | None = None
     """The file from which `read_endpoints` has taken `first_nodes`."""
-    first_nodes: "tuple[NodeAddress, ...]" = ()
+    first_nodes: tuple[object, ...] = ()
+    """Only for comparison with `Endpoints.nodes`, which differ if the program has chosen its own."""
 
 
 async def reloaded(source: Source) -> Source:
