@@ -2,8 +2,8 @@
 
 import argparse
 from collections.abc import Iterator
-from pathlib import Path
 
+from keycluster.cli.common.arguments import PATH_TYPES
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 
@@ -25,7 +25,7 @@ def _completion(options: argparse.Namespace, output: Output) -> None:
 
     whole = options.root_parser
     for action in _actions(whole):
-        if action.type is Path:
+        if action.type in PATH_TYPES:
             action.complete = shtab.FILE  # type: ignore[attr-defined]  # Where shtab looks for it.
     script = shtab.complete(whole, options.shell)
     output.result({"Shell": options.shell, "Script": script}, lines=[script])

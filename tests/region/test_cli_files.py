@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import keycluster.cli
+from keycluster.cli.common.arguments import PATH_TYPES
 from keycluster.cli.common.file_kinds import IRREPLACEABLE, FileKind, kind_of
 from keycluster.cli.tree import build_parser
 from tests.support.cli.arguments import arguments
@@ -254,7 +255,7 @@ def test_every_argument_that_names_a_file_is_listed() -> None:
     """A new one has to be added to a table above, so that the tests below try it."""
     found = set()
     for name, action in arguments(build_parser()):
-        if action.type is Path or re.search("FILE|DIR|PLACE|BACKUP", str(action.metavar)):
+        if action.type in PATH_TYPES or re.search("FILE|DIR|PLACE|BACKUP", str(action.metavar)):
             option = name.rpartition(" ")[2]
             # Where these two only name a region to connect to, they are optional.
             is_own = name in OUTPUT_DIRECTORIES or (option in ("--endpoints", "--dir") and action.required)

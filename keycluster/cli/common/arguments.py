@@ -24,6 +24,10 @@ def input_path(text: str) -> Path | None:
     return None if text == "-" else Path(text)
 
 
+PATH_TYPES: Final = (Path, path_or_stream, input_path)
+"""The parsers of arguments that name a file."""
+
+
 def pair(text: str) -> tuple[str, str]:
     """Splits KEY=VALUE. Raises CommandFailed."""
     name, equals, value = text.partition("=")
