@@ -33,7 +33,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 WAKE_SECONDS: Final = 0.1
-"""How often a waiting caller checks the thread and its deadline. Also, on Windows Ctrl-C doesn't interrupt a wait."""
+"""The interval at which a waiting caller checks the thread and its deadline, and on Windows notices Ctrl-C."""
 GRACE_SECONDS: Final = 0.4
 """The time after a timeout in which the async client can still report it, with the cause."""
 

@@ -31,9 +31,9 @@ _NOT_FOR_MAP: Final = ("open", "aclose", "encrypt_stream", "decrypt_stream")
 """A stream's files would still be in use after the caller has left the loop."""
 
 
-def check_arguments(method: Any, concurrency: int, *, is_own: bool) -> None:
-    """`is_own`: whether `method` is one of the client's calls. Raises TypeError or ValueError."""
-    if not is_own or method.__name__ in _NOT_FOR_MAP:
+def check_arguments(method: Any, concurrency: int, *, is_call: bool) -> None:
+    """Raises TypeError or ValueError for bad arguments of `map`. `is_call`: whether `method` is a client's call."""
+    if not is_call or method.__name__ in _NOT_FOR_MAP:
         raise TypeError("map takes an operation of this client, such as `client.encrypt`, or a text method, unwrapped")
     if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
         raise ValueError(f"concurrency must be 1 to {CONCURRENCY_MAX:,}, not {concurrency!r}")

@@ -278,8 +278,8 @@ class KeyClient(RegionOperations):
         early. An exception from `items` is raised after the results of the earlier items. Closing the client ends the
         loop with `ClientClosed`. The text methods are limited by this process's CPU, so at most 16 run at a time.
         """
-        is_own = isinstance(getattr(method, "__self__", None), Calls) and inspect.iscoroutinefunction(method)
-        check_arguments(method, concurrency, is_own=is_own)
+        is_call = isinstance(getattr(method, "__self__", None), Calls) and inspect.iscoroutinefunction(method)
+        check_arguments(method, concurrency, is_call=is_call)
         workers = Workers(method, self._region, concurrency)
         return AsyncResults(workers, ItemReader(common, concurrency), items)
 

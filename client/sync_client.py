@@ -142,8 +142,8 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         """Like `KeyClient.map`, blocking. `items` is read in the calling thread, so it may be a database cursor."""
         owner: Any = getattr(method, "__self__", None)
         # The async method of that name runs, so a subclass's override would be skipped.
-        is_own = getattr(owner, "_runner", None) is self._runner and method.__globals__ is vars(sync_operations)
-        check_arguments(method, concurrency, is_own=is_own)
+        is_call = getattr(owner, "_runner", None) is self._runner and method.__globals__ is vars(sync_operations)
+        check_arguments(method, concurrency, is_call=is_call)
 
         def new_workers(client: KeyClient) -> Workers[R]:
             return Workers(getattr(owner._select(client), method.__name__), client._region, concurrency)

@@ -1,7 +1,8 @@
 """Envelope-encrypts and decrypts files of any size, in bounded memory and off the event loop.
 
 Each message gets a new data key from GenerateDataKey, unless there is a data key cache. Worker threads process chunks
-of `PORTION_BYTES`, and also read and write blocking files. Async files are awaited between chunks.
+of `PORTION_BYTES`, and also read and write blocking files. Async files are awaited between chunks. For the blocking
+client, the calling thread takes the place of the workers.
 """
 
 import base64

@@ -85,7 +85,7 @@ def start_real_thread(target: Callable[[], None], name: str) -> Callable[[float]
     def join(seconds: float) -> None:
         deadline = monotonic() + seconds
         while not has_ended and monotonic() < deadline:
-            time.sleep(JOIN_POLL_SECONDS)
+            time.sleep(JOIN_POLL_SECONDS)  # Unlike a real lock, the patched sleep lets other greenlets run.
 
     gevent.monkey.get_original("_thread", "start_new_thread")(run, (gevent.get_hub(),))
     return join
