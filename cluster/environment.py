@@ -409,12 +409,12 @@ class Network(Protocol):
         proxies: Sequence[str] | None = None,
         skips_proxy_header: bool = False,
         until: Callable[[], Awaitable[None]] | None = None,
-        for_tests: bool = False,
+        may_be_exposed: bool = False,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
         """Serves TLS with an `identity`, else plain TCP. Raises `ValueError` for plain TCP beyond loopback, unless
-        it is `for_tests`.
+        it `may_be_exposed`.
 
         TLS is 1.2 or newer here. With a `client_ca`, clients must present a certificate from that CA. In TLS 1.2 a
         client may resume a session, whose certificate isn't checked again: the handler must check its dates.
@@ -456,6 +456,11 @@ class Helpers(Protocol):
 
 class HelperProcess(Protocol):
     """A running helper process that exchanges messages with the node. Both methods raise `HelperFailed`."""
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the node has reloaded its bucket's credentials since this process got them."""
+        ...
 
     async def send(self, message: bytes) -> None: ...
 
@@ -539,10 +544,19 @@ class Parent:
     memory: memoryview
 
 
-class ObjectStore(Protocol):
-    """A write-once store for the audit trail's files: a directory or a bucket. Objects are never modified.
+@dataclass(frozen=True, slots=True)
+class StoredObject:
+    """An object's content and metadata, as read from the store."""
 
-    `str()` gives its path or URL, for logs.
+    content: bytes
+    metadata: Mapping[str, str]
+
+
+class ObjectStore(Protocol):
+    """A directory or a bucket, for the audit trail or the archive. Objects are never modified.
+
+    Every call has a timeout, and raises `ObjectStoreFailed` on failure. Calls may run concurrently. `str()` gives the
+    store's path or URL, for logs.
     """
 
     @property
@@ -557,25 +571,6 @@ class ObjectStore(Protocol):
         one does, and `ObjectStoreFailed` for a possibly transient failure, after which the object may or may not exist.
         """
         ...
-
-
-class ObjectTaken(Exception):
-    """An object with this name but different content or metadata already exists."""
-
-
-@dataclass(frozen=True, slots=True)
-class StoredObject:
-    """An object's content and metadata, as read from the store."""
-
-    content: bytes
-    metadata: Mapping[str, str]
-
-
-class ObjectReader(Protocol):
-    """Reads the objects of an `ObjectStore`. Every call has a timeout, and raises `ObjectStoreFailed` on failure.
-
-    Calls may run concurrently. `str()` gives the store's URL.
-    """
 
     async def folders(self, prefix: str) -> Sequence[str]:
         """Lists the subdirectories of `prefix`, each as a full prefix. These and `prefix` end with `/`."""
@@ -593,13 +588,13 @@ class ObjectReader(Protocol):
         """Returns the object, or None if it doesn't exist. Raises `ObjectTooLarge` before downloading it."""
         ...
 
-
-class ArchiveStore(ObjectStore, ObjectReader, Protocol):
-    """A store for the region's archive, which nodes also list and prune."""
-
     async def remove(self, name: str) -> None:
         """Removes the object if it exists. Raises `ObjectStoreFailed`, also if that isn't permitted."""
         ...
+
+
+class ObjectTaken(Exception):
+    """An object with this name but different content or metadata already exists."""
 
 
 class ObjectTooLarge(Exception):
@@ -669,15 +664,11 @@ class Environment:
     """A `Disk` with its own threads for a directory of delivered records, which may be on another machine. Cancelling
     doesn't wait for its work. If None, `audit_disk` is used."""
     open_bucket: Callable[[Bucket], ObjectStore] = no_buckets
-    """Opens a bucket for delivery, without connecting yet. Raises `ObjectStoreUnfit`."""
-    read_bucket: Callable[[Bucket], ObjectReader] = no_buckets
-    """Opens a bucket for reading, without connecting yet. Raises `ObjectStoreUnfit`."""
+    """Opens a bucket, without connecting yet. Raises `ObjectStoreUnfit`."""
     archive_disk: Disk | None = None
     """Like `objects_disk`, for the archive's directory. If None, `disk` is used."""
-    open_archive: Callable[[Bucket], ArchiveStore] = no_buckets
-    """Opens the archive's bucket, without connecting yet. Raises `ObjectStoreUnfit`."""
-    bucket_variables: tuple[tuple[str, str], ...] = ()
-    """The process's environment variables that locate the buckets. They have no credentials."""
+    bucket_variables: Callable[[], Mapping[str, str]] = dict
+    """Returns the current environment variables that locate the buckets. They have no credentials."""
     children: Children | None = None
     """Starts request server processes. If None, the node runs as one process regardless of its configuration."""
     dial_https: DialHttps = no_https

@@ -294,7 +294,7 @@ class RequestServer:
             identity=self._aws_identity if self._config.aws.tls else None,
             proxies=self._config.proxies,
             until=self._aws_closes.wait,
-            for_tests=self._config.aws.is_dev,
+            may_be_exposed=self._config.aws.is_dev,
             limits=port_limits(self.aws.limits),
             task_status=task_status,
         )

@@ -192,7 +192,7 @@ class NodeServices:
             consensus=consensus,
             entropy=environment.entropy,
             timing=lease_timing(config),
-            shared=SharedSettings.of(config, environment.bucket_variables),
+            shared=lambda: SharedSettings.of(config, tuple(environment.bucket_variables().items())),
         )
 
     async def administer(self, operation: str, call: OperatorCall) -> Struct:

@@ -6,7 +6,7 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.environment import ArchiveStore, ObjectStoreFailed, ObjectTaken
+from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
 from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment, ArchiveRecord, load_archive
 from keycluster.cluster.schema.region.records import load_region
@@ -40,7 +40,7 @@ class ChainFault(Enum):
 class Destination:
     """The place in a node's configuration. Methods that access it raise `ObjectStoreFailed`."""
 
-    def __init__(self, store: ArchiveStore, *, place: str, node: NodeId, consensus: Consensus, log: LogStore) -> None:
+    def __init__(self, store: ObjectStore, *, place: str, node: NodeId, consensus: Consensus, log: LogStore) -> None:
         self._log = log
         self.store = store
         self.place = place

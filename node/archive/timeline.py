@@ -6,7 +6,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.environment import ObjectReader
+from keycluster.cluster.environment import ObjectStore
 from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.types import LogIndex
 from keycluster.node.archive import names
@@ -47,7 +47,7 @@ class SegmentPath:
 class Timeline:
     """The objects of one history of a region. All methods raise `ObjectStoreFailed`."""
 
-    store: ObjectReader
+    store: ObjectStore
     prefix: str
     """The timeline's path in the store: empty, or ending with `/`."""
 
@@ -86,7 +86,7 @@ class Timeline:
             after = page[-1]
 
 
-async def find_timelines(store: ObjectReader) -> list[Timeline]:
+async def find_timelines(store: ObjectStore) -> list[Timeline]:
     """Returns the timelines in a store, which may be a whole archive, a region's directory in it, or one timeline."""
 
     async def below(prefix: str) -> list[Timeline]:

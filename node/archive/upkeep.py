@@ -3,7 +3,7 @@
 from functools import partial
 from hashlib import sha256
 
-from keycluster.cluster.environment import ArchiveStore, Helpers
+from keycluster.cluster.environment import Helpers, ObjectStore
 from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.archive import names
@@ -55,7 +55,7 @@ class ChainChecker:
             raise BackupRefused("its checksum doesn't match")
 
 
-async def prune(store: ArchiveStore, timeline: Timeline, chain: ArchiveChain, *, before: ClusterTime) -> int:
+async def prune(store: ObjectStore, timeline: Timeline, chain: ArchiveChain, *, before: ClusterTime) -> int:
     """Deletes the objects that only restores to a time before `before` need. Returns their number.
 
     Snapshots go first, so that an interruption leaves none without its segments. The recorded chain always stays.

@@ -1,4 +1,4 @@
-"""An object store in a local directory, for the audit trail's files.
+"""An object store in a local directory, for the audit trail's files or the archive.
 
     AWSLogs/…/NAME.json.gz                  an object
     AWSLogs/…/NAME.json.gz.metadata.json    its metadata, if any: a JSON object of strings
@@ -7,19 +7,32 @@ Several nodes may share the directory. Objects are created atomically and never 
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
-from keycluster.cluster.environment import NO_METADATA, Disk, ObjectStoreFailed, ObjectTaken
+import trio
 
+from keycluster.cluster.environment import (
+    NO_METADATA,
+    Disk,
+    ObjectStoreFailed,
+    ObjectTaken,
+    ObjectTooLarge,
+    StoredObject,
+)
+
+T = TypeVar("T")
+
+REQUEST_S_MAX: Final = 50.0
 METADATA_SUFFIX: Final = ".metadata.json"
 _FOLDERS_MAX: Final = 10_000
 
 
 class DirectoryStore:
-    """Implements `ObjectStore` in a directory."""
+    """Implements `ObjectStore` in a directory. Only files have a dot in their names, and `read` omits metadata."""
 
     warning = None
 
@@ -34,10 +47,52 @@ class DirectoryStore:
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
         described = encode_metadata(metadata) if metadata else None
+        await self._run(partial(self._create, self._root / name, content, described))
+
+    async def folders(self, prefix: str) -> Sequence[str]:
+        names = await self._run(partial(self._list, prefix))
+        return [f"{prefix}{name}/" for name in names if "." not in name]
+
+    async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
+        return await self._run(lambda: list(islice(self._walk(prefix, after), count)))
+
+    async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
+        return await self._run(partial(self._read, name, bytes_max))
+
+    async def remove(self, name: str) -> None:
+        await self._run(partial(self._remove, self._root / name))
+
+    def _list(self, prefix: str) -> list[str]:
         try:
-            await self._disk.run(partial(self._create, self._root / name, content, described))
+            return self._disk.list(self._root / prefix)
+        except NotADirectoryError:
+            return []
+
+    def _walk(self, prefix: str, after: str) -> Iterator[str]:
+        for name in self._list(prefix):
+            path = f"{prefix}{name}" if "." in name else f"{prefix}{name}/"
+            if path.endswith("/") and (path > after or after.startswith(path)):
+                yield from self._walk(path, after)
+            elif path > after:
+                yield path
+
+    def _read(self, name: str, bytes_max: int) -> StoredObject | None:
+        if self._disk.size(self._root / name) > bytes_max:
+            raise ObjectTooLarge(name)
+        content = self._disk.read(self._root / name)
+        return None if content is None else StoredObject(content, NO_METADATA)
+
+    def _remove(self, path: Path) -> None:
+        self._disk.remove(path)
+        self._disk.remove_folder(path.parent)
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        try:
+            with trio.move_on_after(REQUEST_S_MAX):
+                return await self._disk.run(work)
         except OSError as error:
             raise ObjectStoreFailed(error.strerror or type(error).__name__) from None
+        raise ObjectStoreFailed(f"no response within {REQUEST_S_MAX:.0f} s")
 
     def _create(self, path: Path, content: bytes, described: bytes | None) -> None:
         if self._holds(path, content, described):

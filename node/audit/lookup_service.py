@@ -181,14 +181,15 @@ class TrailLookup:
         return replace(page, response=replace(page.response, node=node, own_files_only=own_files_only))
 
     async def _run_searches(self) -> None:
-        """Starts the search process on demand, and again after it has failed or been idle."""
-        async for first in self._searches:
-            queued: _QueuedSearch | None = first
+        """Starts the search process on demand, and again after it has failed, been idle, or kept old credentials."""
+        queued: _QueuedSearch | None = None
+        while True:
+            queued = queued or await self._searches.receive()
             try:
                 async with self._helper() as helper:
                     with trio.fail_after(PAGE_S_MAX):
                         await helper.receive()  # `Ready`.
-                    while queued is not None:
+                    while queued is not None and not helper.is_outdated:
                         search, arrived, result = queued
                         with trio.fail_after(PAGE_S_MAX):
                             await helper.send(self._task(search, PAGE_S - (trio.current_time() - arrived)))
@@ -199,6 +200,7 @@ class TrailLookup:
             except (HelperFailed, trio.TooSlowError) as error:
                 if queued is not None:
                     queued[2].answer(Failed(KMSInternalException.code, FAILED_TEXT, str(error) or "timed out"))
+                    queued = None
 
     async def _report(self, question: CountUsage | Verify) -> ReportParts:
         own_files_only = self._own_files_only()

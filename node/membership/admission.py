@@ -10,7 +10,7 @@ concurrently, only one new node is admitted.
 import hmac
 import itertools
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
 
 from keycluster.cluster import features
@@ -91,7 +91,7 @@ class Admitter:
     consensus: Consensus
     entropy: Entropy
     timing: LeaseTiming
-    shared: SharedSettings = field(default_factory=SharedSettings)
+    shared: Callable[[], SharedSettings] = SharedSettings
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
         """Admits the requesting node and returns the response once every serving node has applied the admission (rule
@@ -142,6 +142,7 @@ class Admitter:
             raise AccessDeniedException(TOKEN_REFUSED)
         _check_own_certificates(view, secrets)
         names = itertools.chain([request.node], (f"{request.node[:56]}-{number}" for number in itertools.count(2)))
+        shared = self.shared()
         preview = Preview(
             region=secrets.region,
             az=token.az,
@@ -149,8 +150,8 @@ class Admitter:
             node=next(name for name in names if load_member(view, NodeId(name)) is None),
             client_ca=secrets.client_ca,
             peer_addresses=tuple(known.peer_address for known in introducible(load_members(view)))[:CONTACTS_MAX],
-            settings=self.shared.settings,
-            variables=self.shared.variables,
+            settings=shared.settings,
+            variables=shared.variables,
         )
         return _prepare(None, preview, question, secret, secrets).answer
 

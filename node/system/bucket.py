@@ -1,75 +1,71 @@
 """An `ObjectStore` backed by a bucket in S3 or an S3-compatible store.
 
-Only nodes that deliver to a bucket import this module, and only they need `obstore`.
+Only nodes and commands that use a bucket import this module, and only they need `obstore`.
 
 Objects are created with a conditional put. If the store ignores or rejects the condition, each object is read first.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeVar
 
 import obstore
 import structlog
 import trio
 from obstore.exceptions import AlreadyExistsError
 
-from keycluster.cluster.environment import NO_METADATA, Bucket, ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken
-from keycluster.node.system.s3_client import (
-    CLOSED_TEXT,
-    REQUEST_S_MAX,
-    RequestRefused,
-    ask,
-    open_store,
-    reason_of,
-    run_in_thread,
+from keycluster.cluster.environment import (
+    NO_METADATA,
+    Bucket,
+    ObjectStoreFailed,
+    ObjectTaken,
+    ObjectTooLarge,
+    Renewable,
+    StoredObject,
 )
+from keycluster.node.system.s3_client import REQUEST_S_MAX, RequestRefused, S3Client, ask, reason_of
 
-THREADS_MAX: Final = 4
-"""The limit on concurrent S3 requests. It is separate from the limit on disk threads, since a hung request holds its
-thread for a long time."""
-LARGE_REQUESTS: Final = 2
-"""The number of request timeouts that creating one object may take: one for the upload, and one to download an existing
-object for comparison."""
-GRACE_S: Final = 5.0
+PART_BYTES: Final = 8 << 20
+"""The multipart upload's part size. S3 allows 10,000 parts per object. A part meets its deadline at 1.4 Mbit/s."""
+PARTS_IN_FLIGHT: Final = 1
+"""The number of parts uploaded concurrently. They share the bandwidth but each has its own deadline, so on a slow link
+too many would all time out."""
+OF_HTTP: Final = frozenset(
+    ("cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "storage-class")
+)
+"""Standard HTTP attributes that any object may have, as opposed to user-defined metadata."""
 
 PROBE_NAME: Final = "keycluster/create-only"
 PROBE: Final = b"Keycluster tries to create this object twice, to see whether this store overwrites objects.\n"
-CONTENT_TYPE: Final = "application/gzip"
 UNKNOWN_CONDITION: Final = frozenset({"NotImplemented", "InvalidArgument", "InvalidRequest", "UnsupportedArgument"})
 """Error codes with which a store may reject `If-None-Match`, besides status 501."""
 DENIED: Final = frozenset({"AccessDenied", "403 Forbidden"})
+
+T = TypeVar("T")
+Progress = Callable[[int], None]
+"""A progress callback, called with the number of bytes transferred so far, possibly from another thread."""
 
 log = structlog.get_logger(__name__)
 
 
 class S3Bucket:
-    """Implements `ObjectStore` for an S3 bucket."""
+    """Implements `ObjectStore` for an S3 bucket, and transfers large files. All methods raise `ObjectStoreFailed`."""
 
     def __init__(
-        self,
-        bucket: Bucket,
-        environment: Mapping[str, str],
-        *,
-        request_s_max: float = REQUEST_S_MAX,
-        content_type: str = CONTENT_TYPE,
+        self, bucket: Bucket, variables: Renewable[Mapping[str, str]], *, request_s_max: float = REQUEST_S_MAX
     ) -> None:
-        """Validates the settings without connecting. Raises `ObjectStoreUnfit`."""
+        """Doesn't connect yet. Raises `ObjectStoreUnfit` as `S3Client` does."""
         self._bucket = bucket
-        self._request_s_max = request_s_max
-        self._content_type = content_type
-        self._limiter = trio.CapacityLimiter(THREADS_MAX)
+        self._client = S3Client(bucket, variables, request_s_max=request_s_max)
         self._keeps_objects: bool | None = None
         """Whether the store honours conditional puts. None until it has been probed."""
         self._mode = "create"
         """The put mode: `create`, or `overwrite` if the store rejects conditional puts."""
         self._may_read = False
         """Whether the credentials are known to allow s3:GetObject."""
-        # Not a `partial`, whose repr would show the credentials.
-        self._open: Callable[[], Any] = lambda: open_store(bucket, environment, request_s_max=request_s_max)
-        self._store: Any = self._open()
 
     def __str__(self) -> str:
         return str(self._bucket)
@@ -81,24 +77,100 @@ class S3Bucket:
         fault = "overwrites objects despite conditional puts" if self._mode == "create" else "has no conditional puts"
         return f"{self._bucket} {fault}: enable versioning or Object Lock, or use another store"
 
+    # Reading.
+
+    async def folders(self, prefix: str) -> Sequence[str]:
+        found = await self._request(obstore.list_with_delimiter, prefix)
+        return [f"{folder}/" for folder in found["common_prefixes"]]
+
+    async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
+        def first_page(store: Any) -> Any:
+            return next(obstore.list(store, prefix, offset=after or None, chunk_size=count), [])
+
+        return [_name_of(found) for found in await self._request(first_page)]
+
+    async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
+        def get(store: Any) -> StoredObject | None:
+            try:
+                found = obstore.get(store, name)
+            except FileNotFoundError:
+                return None
+            if found.meta["size"] > bytes_max:
+                raise ObjectTooLarge(name)
+            own = {field: value for field, value in found.attributes.items() if field.lower() not in OF_HTTP}
+            return StoredObject(bytes(found.bytes()), own)
+
+        return await self._request(get)
+
+    async def _request(self, call: Callable[..., T], *arguments: object, **options: object) -> T:
+        return await self._client.run(partial(self._client.request, call, *arguments, **options))
+
+    # Large files, directly below the bucket's prefix.
+
+    async def file_names(self) -> Sequence[str]:
+        """Returns the names of all files, in no particular order."""
+        return [one["path"] for one in (await self._request(obstore.list_with_delimiter))["objects"]]
+
+    async def upload(self, name: str, source: Path, size: int, progress: Progress) -> bool:
+        """Uploads a file of `size` bytes, and returns whether the bucket has versioning enabled.
+
+        The object appears only once it is complete. The store checks each part against its SHA-256.
+        """
+
+        def put(store: Any) -> Any:
+            with source.open("rb") as file:
+                content = _parts(file, progress) if size > PART_BYTES else file.read()
+                return obstore.put(store, name, content, chunk_size=PART_BYTES, max_concurrency=PARTS_IN_FLIGHT)
+
+        stored = await self._client.run(partial(self._client.request, put), requests=3 + size // PART_BYTES)
+        return stored["version"] not in (None, "null")
+
+    async def size(self, name: str) -> int | None:
+        """Returns the object's size in bytes, or None if there is no such object."""
+
+        def head(store: Any) -> int | None:
+            try:
+                return int(obstore.head(store, name)["size"])
+            except FileNotFoundError:
+                return None
+
+        return await self._request(head)
+
+    async def read_range(self, name: str, start: int, length: int) -> bytes:
+        """Reads `length` bytes at offset `start`, or fewer if the object ends earlier."""
+        return bytes(await self._request(obstore.get_range, name, start=start, length=length))
+
+    async def download(self, name: str, target: BinaryIO, size: int, progress: Progress) -> None:
+        """Downloads an object of `size` bytes part by part, so that no deadline depends on its size."""
+        for start in range(0, size, PART_BYTES):
+            part = await self.read_range(name, start, PART_BYTES)
+            await trio.to_thread.run_sync(target.write, part)
+            progress(start + len(part))
+
+    # Writing.
+
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
-        seconds = LARGE_REQUESTS * self._request_s_max + GRACE_S
-        work = partial(self._create, name, content, metadata)
         # An abandoned request continues in its thread. It may still create the object, which is harmless.
-        await run_in_thread(work, seconds=seconds, limiter=self._limiter)
+        await self._client.run(partial(self._create, name, content, metadata))
+
+    async def remove(self, name: str) -> None:
+        def delete(store: Any) -> None:
+            with suppress(FileNotFoundError):
+                obstore.delete(store, name)
+
+        await self._request(delete)
 
     async def probe(self) -> None:
-        """Tests that objects can be created. Only the probe object is written. Raises `ObjectStoreFailed`."""
-        seconds = LARGE_REQUESTS * self._request_s_max + GRACE_S
-        self._keeps_objects = await run_in_thread(self._probe, seconds=seconds, limiter=self._limiter)
+        """Tests that objects can be created. Only the probe object is written."""
+        self._keeps_objects = await self._client.run(self._probe)
 
     async def has_probe(self) -> bool:
-        """Whether the probe object is known to exist. Raises `ObjectStoreFailed` if the bucket is unusable."""
-        return await run_in_thread(self._has_probe, seconds=self._request_s_max + GRACE_S, limiter=self._limiter)
+        """Whether the probe object is known to exist."""
+        return await self._client.run(self._has_probe)
 
     def _has_probe(self) -> bool:
         try:
-            self._ask(obstore.get, PROBE_NAME)
+            self._client.request(obstore.get, PROBE_NAME)
         except FileNotFoundError as error:
             if reason_of(error) == "NoSuchBucket":
                 raise ObjectStoreFailed(reason_of(error)) from None
@@ -138,42 +210,23 @@ class S3Bucket:
 
     def _put(self, name: str, content: bytes, metadata: Mapping[str, str], *, mode: str = "") -> bool:
         """Puts an object. Returns False if it exists, perhaps from an earlier attempt whose response was lost."""
-        attributes = {"Content-Type": self._content_type, **metadata}
+        content_type = "application/gzip" if name.endswith(".gz") else "application/octet-stream"
+        attributes = {"Content-Type": content_type, **metadata}
         options: dict[str, Any] = {"mode": mode or self._mode, "attributes": attributes}
         try:
             # A multipart upload would need more permissions.
-            self._ask(obstore.put, name, content, use_multipart=False, **options)
+            self._client.request(obstore.put, name, content, use_multipart=False, **options)
         except RequestRefused as refusal:
             raise _naming_permission(refusal, "s3:PutObject") from None
         except AlreadyExistsError:
-            self._reconnect()  # MinIO closes the connection after this response, without announcing it.
+            self._client.reconnect()  # MinIO closes the connection after this response, without announcing it.
             return False
-        except FileNotFoundError as error:  # There is no such bucket.
-            raise ObjectStoreFailed(reason_of(error)) from None
         return True
-
-    def _ask(self, request: Callable[..., Any], *arguments: object, **options: object) -> Any:
-        """Runs an `obstore` call, and repeats it once if the store closes the connection. Raises as `ask` does.
-
-        A store may close a kept connection at any moment, also just as a request is sent. That is no outage.
-        """
-        try:
-            return ask(partial(request, self._store, *arguments, **options))
-        except ObjectStoreFailed as failure:
-            if str(failure) != CLOSED_TEXT:
-                raise
-        self._reconnect()
-        return ask(partial(request, self._store, *arguments, **options))
-
-    def _reconnect(self) -> None:
-        """Replaces the client, and with it all kept connections."""
-        with suppress(ObjectStoreUnfit):
-            self._store = self._open()
 
     def _holds(self, name: str, content: bytes, metadata: Mapping[str, str]) -> bool:
         """Whether an identical object exists under `name`. Raises `ObjectTaken` if a different one does."""
         try:
-            found = self._ask(obstore.get, name)
+            found = self._client.request(obstore.get, name)
         except FileNotFoundError:
             return False
         except RequestRefused as refusal:
@@ -190,7 +243,7 @@ class S3Bucket:
         """Whether the credentials allow reading, tested on the probe object, which is known to exist."""
         if not self._may_read:
             with suppress(RequestRefused, FileNotFoundError):
-                ask(self._ask(obstore.get, PROBE_NAME).bytes)
+                ask(self._client.request(obstore.get, PROBE_NAME).bytes)
                 self._may_read = True
         return self._may_read
 
@@ -199,3 +252,18 @@ def _naming_permission(refusal: RequestRefused, permission: str) -> RequestRefus
     if str(refusal) not in DENIED:
         return refusal
     return RequestRefused(f"{refusal}: the credentials need {permission}", refusal.status)
+
+
+def _name_of(found: Any) -> str:
+    """Returns a listed object's name, restoring the trailing `/` that `obstore` strips from directory markers.
+
+    S3 consoles create such an empty object for each directory.
+    """
+    name: str = found["path"]
+    return name if found["size"] or "." in name.rpartition("/")[2] else f"{name}/"
+
+
+def _parts(file: BinaryIO, progress: Progress) -> Iterator[bytes]:
+    while part := file.read(PART_BYTES):
+        yield part
+        progress(file.tell())

@@ -11,10 +11,10 @@ import os
 import random
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import outcome
 import trio
@@ -32,21 +32,23 @@ from cryptography.hazmat.primitives.hpke import (
 
 from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.environment import (
-    ArchiveStore,
     Bucket,
     Environment,
     FolderInUse,
-    ObjectReader,
-    ObjectStore,
     ObjectStoreUnfit,
+    Renewable,
     WrapError,
     WrapKeyPair,
     bucket_variables,
+    present,
 )
 from keycluster.cluster.types import Instant, WallTime
 from keycluster.node.system import page_cache
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
+
+if TYPE_CHECKING:
+    from keycluster.node.system.bucket import S3Bucket
 
 T = TypeVar("T")
 
@@ -373,8 +375,8 @@ class RealDisk:
         return unlock
 
 
-def real_environment() -> Environment:
-    """Creates the production environment. Call it once per node or command."""
+def real_environment(variables: Renewable[Mapping[str, str]] = os.environ) -> Environment:
+    """Creates the production environment. Call it once per node or command. `variables` are for buckets."""
     # Needs Linux, unlike the commands that only read files or buckets through this module.
     from keycluster.node.system.helper_process import open_helper  # noqa: PLC0415
     from keycluster.node.system.network import RealNetwork, dial_https  # noqa: PLC0415
@@ -388,44 +390,22 @@ def real_environment() -> Environment:
         audit_disk=RealDisk(),
         objects_disk=RealDisk(abandons=True),
         archive_disk=RealDisk(abandons=True),
-        open_bucket=_open_bucket,
-        open_archive=_open_archive,
-        read_bucket=read_bucket,
-        bucket_variables=tuple(bucket_variables(os.environ).items()),
+        open_bucket=lambda bucket: open_bucket(bucket, variables),
+        bucket_variables=lambda: bucket_variables(present(variables)),
         dial_https=dial_https,
-        open_helper=open_helper,
+        open_helper=lambda module: open_helper(module, variables),
     )
 
 
-def _open_bucket(bucket: Bucket) -> ObjectStore:
-    """Opens a bucket for delivery. The S3 client is imported lazily, because only nodes with a bucket need it."""
+def open_bucket(bucket: Bucket, variables: Renewable[Mapping[str, str]] = os.environ, **options: float) -> "S3Bucket":
+    """Opens a bucket without connecting, and imports the S3 client only now. Raises `ObjectStoreUnfit`."""
     try:
         from keycluster.node.system.bucket import S3Bucket  # noqa: PLC0415
     except ImportError:
-        raise _package_missing(bucket) from None
-    return S3Bucket(bucket, os.environ)
-
-
-def _open_archive(bucket: Bucket) -> ArchiveStore:
-    try:
-        from keycluster.node.system.bucket_archive import S3Archive  # noqa: PLC0415
-    except ImportError:
-        raise _package_missing(bucket) from None
-    return S3Archive(bucket, os.environ)
-
-
-def read_bucket(bucket: Bucket) -> ObjectReader:
-    try:
-        from keycluster.node.system.bucket_reader import S3Reader  # noqa: PLC0415
-    except ImportError:
-        raise _package_missing(bucket) from None
-    return S3Reader(bucket, os.environ)
-
-
-def _package_missing(bucket: Bucket) -> ObjectStoreUnfit:
-    return ObjectStoreUnfit(
-        f"{bucket} needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'"
-    )
+        raise ObjectStoreUnfit(
+            f"{bucket} needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'"
+        ) from None
+    return S3Bucket(bucket, variables, **options)
 
 
 def _write_all(descriptor: int, content: bytes) -> None:

@@ -8,14 +8,14 @@ import resource
 import select
 import sys
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from keycluster.cluster.environment import HelperFailed, HelperProcess
+from keycluster.cluster.environment import HelperFailed, HelperProcess, Renewable, present
 from keycluster.node.system.helpers import piped_process
 
 LENGTH_BYTES: Final = 4
@@ -30,9 +30,14 @@ STACK_BYTES: Final = 1 << 20
 
 
 class _Process:
-    def __init__(self, module: str, process: trio.Process) -> None:
+    def __init__(self, module: str, process: trio.Process, is_outdated: Callable[[], bool]) -> None:
         self._module = module
+        self._is_outdated = is_outdated
         self._stdin, self._stdout = process.stdin, process.stdout
+
+    @property
+    def is_outdated(self) -> bool:
+        return self._is_outdated()
 
     async def send(self, message: bytes) -> None:
         try:
@@ -58,12 +63,18 @@ class _Process:
 
 
 @asynccontextmanager
-async def open_helper(module: str) -> AsyncIterator[HelperProcess]:
+async def open_helper(
+    module: str, variables: Renewable[Mapping[str, str]] = os.environ
+) -> AsyncIterator[HelperProcess]:
     """Runs `python -m module` until the block is left. Raises `HelperFailed`."""
-    variables = {name: value for name, value in os.environ.items() if name.upper().startswith(READER_VARIABLES)}
+
+    def current() -> dict[str, str]:
+        return {name: value for name, value in present(variables).items() if name.upper().startswith(READER_VARIABLES)}
+
+    given = current()
     # With its own process group: Ctrl-C in a terminal is for the node, which then stops its helpers.
-    async with piped_process(module, variables | FRUGAL_VARIABLES, failure=HelperFailed, process_group=0) as process:
-        yield _Process(module, process)
+    async with piped_process(module, given | FRUGAL_VARIABLES, failure=HelperFailed, process_group=0) as process:
+        yield _Process(module, process, lambda: current() != given)
 
 
 def yield_to_node(*, memory_bytes_max: int) -> None:

@@ -157,7 +157,7 @@ class RealNetwork:
         proxies: Sequence[str] | None = None,
         skips_proxy_header: bool = False,
         until: Callable[[], Awaitable[None]] | None = None,
-        for_tests: bool = False,
+        may_be_exposed: bool = False,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
@@ -167,7 +167,7 @@ class RealNetwork:
         if proxies is not None and (proxies or identity is not None):
             prepare = ProxyHeaders(proxies).receive
         port = _Port(handler, limits, tls, prepare=prepare, until=until)
-        await self._serve(address, port, task_status, loopback_only=identity is None and not for_tests)
+        await self._serve(address, port, task_status, loopback_only=identity is None and not may_be_exposed)
 
     async def _serve(
         self, address: str, port: "_Port", task_status: AddressReport, *, loopback_only: bool = False

@@ -1,7 +1,13 @@
 """Requests to S3 or an S3-compatible store, through `obstore`.
 
-Its calls block, so they run in their own threads. Each request has a deadline, and the caller has a second one, because
-name resolution may hang where no HTTP timeout applies.
+All requests follow the same rules:
+
+- Calls block, so they run in their own threads. Each request has a deadline, and the caller has a second one, because
+  name resolution may hang where no HTTP timeout applies.
+- A transient failure is retried up to `RETRIES` times, within about two seconds. Longer outages are the caller's to
+  wait out, or to report.
+- If the store closes the connection, the request is repeated once on a new one. A store may close a kept connection at
+  any moment, also just as a request is sent, and `obstore` doesn't retry a conditional put then.
 
 Endpoint and credentials come only from AWS's environment variables. They are required: without credentials, `obstore`
 would query a cloud's metadata service.
@@ -10,6 +16,7 @@ would query a cloud's metadata service.
 import re
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -17,7 +24,14 @@ import trio
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import S3Store
 
-from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
+from keycluster.cluster.environment import (
+    Bucket,
+    ObjectStoreFailed,
+    ObjectStoreUnfit,
+    ObjectTooLarge,
+    Renewable,
+    present,
+)
 from keycluster.cluster.text import read_text
 
 T = TypeVar("T")
@@ -25,6 +39,13 @@ T = TypeVar("T")
 CONNECT_S_MAX: Final = 10.0
 REQUEST_S_MAX: Final = 50.0
 """The timeout for a whole request and its response, so that a store that trickles bytes fails like one that hangs."""
+
+GRACE_S: Final = 5.0
+RETRIES: Final = 4
+_BACKOFF: Final = {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=0.5), "base": 2}
+THREADS_MAX: Final = 16
+"""The limit on a client's concurrent requests. It exceeds the callers' own concurrency, and is separate from the limit
+on disk threads, since a hung request holds its thread for a long time."""
 
 CLOSED_TEXT: Final = "the store closed the connection without a response"
 
@@ -69,13 +90,66 @@ class RequestRefused(ObjectStoreFailed):
         self.status = status
 
 
-def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float, retries: int = 0) -> Any:
+class S3Client:
+    """Sends requests to one bucket, with the variables that are current at that moment."""
+
+    def __init__(self, bucket: Bucket, variables: Renewable[Mapping[str, str]], *, request_s_max: float) -> None:
+        """Doesn't connect yet. Fixed `variables` that are unusable raise `ObjectStoreUnfit`.
+
+        Renewable ones may still be corrected, so they only make requests fail. Each new mapping gets new connections.
+        """
+        self._bucket = bucket
+        self._request_s_max = request_s_max
+        self._variables = lambda: present(variables)  # A function, so that no repr shows the credentials.
+        self._limiter = trio.CapacityLimiter(THREADS_MAX)
+        self._opened: tuple[Mapping[str, str], Any] | None = None
+        if not callable(variables):
+            self._store()
+
+    async def run(self, work: Callable[[], T], *, requests: int = 1) -> T:
+        """Runs `work`, which makes this many large requests, in a thread. Raises `ObjectStoreFailed`.
+
+        A cancelled caller returns immediately, but the request may still complete.
+        """
+        # The last retry may begin just before a request's time is up.
+        seconds = 2 * requests * self._request_s_max + GRACE_S
+        try:
+            with trio.move_on_after(seconds):
+                return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._limiter)
+        except FileNotFoundError as error:  # There is no such bucket, or `work` needs the object.
+            raise ObjectStoreFailed(reason_of(error)) from None
+        except ObjectStoreUnfit as error:
+            raise ObjectStoreFailed(str(error)) from None
+        raise ObjectStoreFailed(f"no response within {seconds:.0f} s")
+
+    def request(self, call: Callable[..., Any], *arguments: object, **options: object) -> Any:
+        """Calls a function whose first argument is an `obstore` client. Use it within `run`. Raises as `ask` does."""
+        try:
+            return ask(partial(call, self._store(), *arguments, **options))
+        except ObjectStoreFailed as failure:
+            if str(failure) != CLOSED_TEXT:
+                raise
+        self.reconnect()
+        return ask(partial(call, self._store(), *arguments, **options))
+
+    def reconnect(self) -> None:
+        """Drops all kept connections."""
+        self._opened = None
+
+    def _store(self) -> Any:
+        variables, opened = self._variables(), self._opened
+        if opened is None or opened[0] is not variables:
+            opened = self._opened = variables, _open_store(self._bucket, variables, self._request_s_max)
+        return opened[1]
+
+
+def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: float) -> Any:
     """Creates an `obstore` client from AWS's environment variables, without connecting. Raises `ObjectStoreUnfit`."""
     config = {"checksum_algorithm": "SHA256"}  # S3 requires a checksum if the bucket uses Object Lock.
     for option, names, default in (
         ("access_key_id", ("AWS_ACCESS_KEY_ID",), None),
         ("secret_access_key", ("AWS_SECRET_ACCESS_KEY",), None),
-        ("session_token", ("AWS_SESSION_TOKEN",), ""),
+        ("token", ("AWS_SESSION_TOKEN",), ""),
         ("region", ("AWS_REGION", "AWS_DEFAULT_REGION"), "us-east-1"),
         ("endpoint", ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"), ""),
     ):
@@ -92,7 +166,11 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
         "connect_timeout": timedelta(seconds=min(CONNECT_S_MAX, request_s_max)),
         "timeout": timedelta(seconds=request_s_max),
     }
-    retry_config = {"max_retries": retries, "retry_timeout": timedelta(seconds=request_s_max)}
+    if "endpoint" in config:  # Otherwise this process's variable of that name would take precedence.
+        config["aws_endpoint_url_s3"] = config["endpoint"]
+    retry_config = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=request_s_max), "backoff": _BACKOFF}
+    # Not in `config`, to which `obstore` would add this process's AWS_SESSION_TOKEN, although it is another key's.
+    credentials = {name: config.pop(name, None) for name in ("access_key_id", "secret_access_key", "token")}
     try:
         if authorities := environment.get("AWS_CA_BUNDLE"):
             client_options["root_certificate"] = read_text(Path(authorities).read_bytes()).encode()
@@ -100,6 +178,7 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
             bucket.name,
             prefix=bucket.prefix or None,
             config=config,
+            credential_provider=lambda: credentials | {"expires_at": None},
             client_options=client_options,
             retry_config=retry_config,
         )
@@ -109,21 +188,11 @@ def open_store(bucket: Bucket, environment: Mapping[str, str], *, request_s_max:
         raise ObjectStoreUnfit(f"{bucket}: AWS_CA_BUNDLE is not a file of PEM certificates") from None
 
 
-async def run_in_thread(work: Callable[[], T], *, seconds: float, limiter: trio.CapacityLimiter) -> T:
-    """Runs `work` in a thread. A cancelled caller returns immediately, but the request may still complete.
-
-    Raises `ObjectStoreFailed` if it takes longer than `seconds`, including the wait for a thread.
-    """
-    with trio.move_on_after(seconds):
-        return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
-    raise ObjectStoreFailed(f"no response within {seconds:.0f} s")
-
-
 def ask(request: Callable[[], T]) -> T:
     """Runs an `obstore` call. Raises `AlreadyExistsError`, `FileNotFoundError` or `ObjectStoreFailed`."""
     try:
         return request()
-    except (AlreadyExistsError, FileNotFoundError):
+    except (AlreadyExistsError, FileNotFoundError, ObjectStoreFailed, ObjectTooLarge):
         raise
     except BaseException as error:  # noqa: BLE001  # A Rust panic is not an Exception, and must not crash the node.
         if found := _STATUS.search(str(error)):

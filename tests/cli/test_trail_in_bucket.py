@@ -115,7 +115,7 @@ def test_what_is_missing_is_named(
     """The error is one line, with exit status 2."""
     if missing == "obstore":
         monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # This makes its import fail.
-        monkeypatch.delitem(sys.modules, "keycluster.node.system.bucket_reader", raising=False)
+        monkeypatch.delitem(sys.modules, "keycluster.node.system.bucket", raising=False)
     elif missing:
         monkeypatch.delenv(missing)
     assert main(command.split()) == 2

@@ -17,7 +17,7 @@ from keycluster.cluster.schema.region.archive import ArchiveChain
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.archive.timeline import find_timelines
 from keycluster.node.archive.upkeep import prune
-from keycluster.node.system.bucket_archive import S3Archive
+from keycluster.node.system.bucket import S3Bucket
 from tests.support.integrations.minio import Minio, minio_server, use_variables
 from tests.support.region.archived_region import FIRST, ArchivedRegion, until_archived
 from tests.support.region.dev_region import rounds
@@ -130,7 +130,7 @@ async def replace_recovery_key(region: ArchivedRegion) -> None:
 
 async def prune_all_but_the_newest_snapshot(bucket: str) -> int:
     """Prunes as the leader would once the newest snapshot is older than `keep_days`."""
-    store = S3Archive(Bucket(bucket, "archive"), os.environ)
+    store = S3Bucket(Bucket(bucket, "archive"), os.environ)
     (timeline,) = await find_timelines(store)
     snapshot, segment = (await timeline.snapshots())[-1].snapshot, (await timeline.segments())[-1]
     chain = ArchiveChain(snapshot, segment.id, segment.last, segment)

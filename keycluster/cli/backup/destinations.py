@@ -4,7 +4,6 @@ A file is deleted only if its name has this command's format, its header shows t
 newer backup is stored and verified. The file name alone proves nothing, because two regions may have the same name.
 """
 
-import os
 import re
 import sys
 import tempfile
@@ -81,15 +80,10 @@ class BucketDestination:
     def __init__(self, bucket: "Bucket", output: Output = QUIET) -> None:
         """Raises CommandFailed if obstore isn't installed, or the bucket is unusable."""
         from keycluster.cluster.environment import ObjectStoreUnfit
+        from keycluster.node.system.environment import open_bucket
 
         try:
-            from keycluster.node.system.bucket_files import BucketFiles
-        except ImportError:
-            raise CommandFailed(
-                f"{bucket} needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'"
-            ) from None
-        try:
-            self._files = BucketFiles(bucket, os.environ)
+            self._files = open_bucket(bucket)
         except ObjectStoreUnfit as error:
             raise CommandFailed(str(error)) from None
         self._bucket = bucket
@@ -100,7 +94,7 @@ class BucketDestination:
         return str(self._bucket)
 
     def names(self) -> list[str]:
-        return list(self._ask(self._files.names))
+        return list(self._ask(self._files.file_names))
 
     def add(self, name: str, make: Make) -> None:
         with tempfile.TemporaryDirectory(prefix="keycluster-") as folder:
@@ -108,10 +102,10 @@ class BucketDestination:
             make(path)
             size = path.stat().st_size
             with byte_progress("uploading", size, self._output) as show:
-                self.keeps_versions = self._ask(self._files.put, name, path, size, show)
+                self.keeps_versions = self._ask(self._files.upload, name, path, size, show)
 
     def read_start(self, name: str, length: int) -> bytes:
-        return bytes(self._ask(self._files.read, name, 0, length))
+        return bytes(self._ask(self._files.read_range, name, 0, length))
 
     def download(self, name: str, path: Path) -> bool:
         """Downloads a backup from the bucket. Returns False if the object doesn't exist."""
@@ -119,7 +113,7 @@ class BucketDestination:
         if size is None:
             return False
         with path.open("xb") as file, byte_progress("downloading", size, self._output) as show:
-            self._ask(self._files.get, name, file, size, show)
+            self._ask(self._files.download, name, file, size, show)
         return True
 
     def remove(self, name: str) -> None:

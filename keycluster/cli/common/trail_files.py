@@ -90,10 +90,10 @@ def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
     from keycluster.cluster.environment import ObjectStoreUnfit
     from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
     from keycluster.node.audit_tools.reading.sources import ROOT
-    from keycluster.node.system.environment import read_bucket
+    from keycluster.node.system.environment import open_bucket
 
     try:
-        readers = [read_bucket(bucket) for bucket in buckets]
+        readers = [open_bucket(bucket) for bucket in buckets]
     except ObjectStoreUnfit as error:
         raise CommandFailed(str(error), status=MISTAKEN) from None
     with event_loop() as loop:

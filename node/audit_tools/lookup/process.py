@@ -136,9 +136,9 @@ class Worker:
             return self._source
         if isinstance(store, Bucket):
             from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop  # noqa: PLC0415
-            from keycluster.node.system.environment import read_bucket  # noqa: PLC0415
+            from keycluster.node.system.environment import open_bucket  # noqa: PLC0415
 
-            bucket, loop = read_bucket(store), self._resources.enter_context(event_loop())
+            bucket, loop = open_bucket(store), self._resources.enter_context(event_loop())
             self._source = BucketSource(bucket, loop, prefetch_bytes=self._memory_bytes // BUFFER_PART)
         else:
             self._source = DirectorySource(Path(os.fsdecode(store)))

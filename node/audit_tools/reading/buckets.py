@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
-from keycluster.cluster.environment import NO_METADATA, ObjectReader, ObjectStoreFailed, ObjectTooLarge, StoredObject
+from keycluster.cluster.environment import NO_METADATA, ObjectStore, ObjectStoreFailed, ObjectTooLarge, StoredObject
 from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFailed, Span, metadata_beside
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ def event_loop() -> Iterator[BlockingPortal]:
 class BucketSource:
     """Implements `Source` for a bucket."""
 
-    def __init__(self, bucket: ObjectReader, loop: BlockingPortal, *, prefetch_bytes: int | None = None) -> None:
+    def __init__(self, bucket: ObjectStore, loop: BlockingPortal, *, prefetch_bytes: int | None = None) -> None:
         """`prefetch_bytes` lowers the limit on all prefetched files together."""
         self._ahead_bytes = AHEAD_BYTES_MAX if prefetch_bytes is None else min(AHEAD_BYTES_MAX, prefetch_bytes // AHEAD)
         self._bucket = bucket

@@ -315,11 +315,11 @@ class HostNetwork:
         proxies: Sequence[str] | None = None,
         skips_proxy_header: bool = False,
         until: Callable[[], Awaitable[None]] | None = None,
-        for_tests: bool = False,
+        may_be_exposed: bool = False,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        if identity is None and not for_tests and not _is_loopback(split_address(address)[0]):
+        if identity is None and not may_be_exposed and not _is_loopback(split_address(address)[0]):
             raise ValueError(f"{address} is not a loopback address, and without TLS no other is served")
         if proxies:
             raise ValueError("the simulated network has no proxies")

@@ -43,7 +43,7 @@ class Outage(StrEnum):
 
 
 class SimObjectStore:
-    """The `ArchiveStore` interface."""
+    """The `ObjectStore` interface."""
 
     warning = None
 

@@ -42,7 +42,7 @@ class Helpers:
 
         self.started, self.running = self.started + 1, self.running + 1
         try:
-            yield SimpleNamespace(send=send, receive=receive)
+            yield SimpleNamespace(send=send, receive=receive, is_outdated=False)
         finally:
             self.running -= 1
 

@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken
 from keycluster.node.identity.pki import to_pem
-from keycluster.node.system.bucket import PROBE_NAME, THREADS_MAX, S3Bucket
-from keycluster.node.system.s3_client import reason_of
+from keycluster.node.system.bucket import PROBE_NAME, S3Bucket
+from keycluster.node.system.s3_client import RETRIES, THREADS_MAX, reason_of
 from tests.support.node.system.s3_server import (
     CREDENTIALS,
     SECRET,
@@ -168,15 +168,16 @@ def test_other_causes_are_found_in_the_text(source: str, reason: str) -> None:
     ],
 )
 async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
-    """Each call terminates, and its error doesn't quote the server's response. Only a closed connection is retried."""
+    """Each call terminates, and its error doesn't quote the server's response. Only transient errors are retried."""
     with misbehaving(does) as (address, state):
         began = time.monotonic()
         with pytest.raises(ObjectStoreFailed) as failed:
             await bucket_at(address, request_s_max=0.5).create(NAME, b"content")
         assert str(failed.value) == reason
         assert failed.value.__cause__ is None
-        assert time.monotonic() - began < 1.2
-        assert len(state.requests) == (2 if does == "closes" else 1)
+        assert time.monotonic() - began < 2.5
+        is_transient = does == "closes" or does.startswith("5")
+        assert 1 < len(state.requests) <= 2 * (RETRIES + 1) if is_transient else len(state.requests) == 1
 
 
 async def test_a_connection_that_is_closed_once_fails_nothing() -> None:
@@ -259,6 +260,22 @@ def test_malformed_variables_are_named_at_the_start(name: str, value: str) -> No
     with pytest.raises(ObjectStoreUnfit, match=f"the environment variable {name} has an invalid value") as refused:
         S3Bucket(BUCKET, {**CREDENTIALS, name: value})
     assert SECRET not in str(refused.value)
+
+
+async def test_requests_use_the_current_variables_and_none_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    with misbehaving() as (old_address, old), misbehaving() as (address, state):
+        monkeypatch.setenv("AWS_SESSION_TOKEN", "of-another-key")
+        monkeypatch.setenv("AWS_ENDPOINT_URL_S3", old_address)
+        variables = {"AWS_ENDPOINT_URL_S3": address}
+        store = S3Bucket(BUCKET, lambda: variables)
+        with pytest.raises(ObjectStoreFailed, match="needs AWS_ACCESS_KEY_ID"):
+            await store.read(NAME, bytes_max=9)
+        for key, token in (("FIRST", "its-own"), ("SECOND", "")):
+            variables = variables | CREDENTIALS | {"AWS_ACCESS_KEY_ID": key, "AWS_SESSION_TOKEN": token}
+            await store.read(NAME, bytes_max=9)
+            assert old.requests == []
+            assert f"Credential={key}/" in state.last_headers["Authorization"]
+            assert state.last_headers["X-Amz-Security-Token"] == (token or None)
 
 
 def test_store_shows_no_secret() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectTaken, ObjectTooLarge, StoredObject
-from keycluster.node.system.bucket_archive import S3Archive
+from keycluster.node.system.bucket import S3Bucket
 from tests.support.node.system.s3_server import CREDENTIALS, misbehaving, moto_server, s3_client, without_proxies
 
 pytestmark = pytest.mark.slow
@@ -25,8 +25,8 @@ def only_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     without_proxies(monkeypatch)
 
 
-def archive_at(endpoint: str, bucket: Bucket = BUCKET) -> S3Archive:
-    return S3Archive(bucket, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": endpoint})
+def archive_at(endpoint: str, bucket: Bucket = BUCKET) -> S3Bucket:
+    return S3Bucket(bucket, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": endpoint})
 
 
 async def test_objects_are_created_listed_read_and_removed(moto: str) -> None:
@@ -55,14 +55,13 @@ async def test_objects_are_created_listed_read_and_removed(moto: str) -> None:
 
 @pytest.mark.parametrize("refusal", [None, (501, b"")], ids=["ignored", "rejected"])
 async def test_a_store_needs_no_conditional_puts(refusal: tuple[int, bytes] | None) -> None:
-    """A repeated upload, as after a lost response, succeeds, and `status` has no warning to show."""
+    """A repeated upload, as after a lost response, succeeds."""
     with misbehaving() as (address, state):
         state.conditional_put = refusal
         archive = archive_at(address)
         for _ in range(2):
             await archive.create(NAMES[0], b"content")
         assert (await archive.read(NAMES[0], bytes_max=99)).content == b"content"
-    assert archive.warning is None
 
 
 async def test_a_missing_bucket_is_named(moto: str) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.environment import Bucket
-from keycluster.node.system.bucket_files import PART_BYTES, BucketFiles
+from keycluster.node.system.bucket import PART_BYTES, S3Bucket
 from tests.support.node.system.s3_server import CREDENTIALS, without_proxies
 
 OVERLAP_WAIT_S = 0.3
@@ -47,7 +47,7 @@ async def test_parts_do_not_share_the_link(tmp_path: Path, monkeypatch: pytest.M
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             environment = {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": f"http://127.0.0.1:{server.server_port}"}
-            await BucketFiles(Bucket("backups"), environment).put("name", tmp_path / "file", size, shown.append)
+            await S3Bucket(Bucket("backups"), environment).upload("name", tmp_path / "file", size, shown.append)
         finally:
             server.shutdown()
     assert not overlapped.is_set()

@@ -7,7 +7,7 @@ import pytest
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectTooLarge, StoredObject
 from keycluster.node.system.bucket import S3Bucket
-from keycluster.node.system.bucket_reader import RETRIES, S3Reader
+from keycluster.node.system.s3_client import RETRIES
 from tests.support.node.system.s3_server import CREDENTIALS, misbehaving, moto_server, s3_client, without_proxies
 
 BUCKET = Bucket("trail", "kms/audit")
@@ -25,8 +25,8 @@ def only_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     without_proxies(monkeypatch)
 
 
-def reader_at(endpoint: str, bucket: Bucket = BUCKET, request_s_max: float = 5.0) -> S3Reader:
-    return S3Reader(bucket, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": endpoint}, request_s_max=request_s_max)
+def reader_at(endpoint: str, bucket: Bucket = BUCKET, request_s_max: float = 5.0) -> S3Bucket:
+    return S3Bucket(bucket, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": endpoint}, request_s_max=request_s_max)
 
 
 @pytest.mark.slow

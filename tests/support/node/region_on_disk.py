@@ -195,7 +195,7 @@ class RegionOnDisk:
             consensus=self,
             entropy=self.environment.entropy,
             timing=TIMING,
-            shared=SharedSettings.of(self.config, ()),
+            shared=lambda: SharedSettings.of(self.config, ()),
         )
         try:
             answer: JoinAnswer | Refused = JoinAnswer(await admitter.admit(message.payload, source=stream.peer_address))

@@ -46,7 +46,6 @@ def check_store(
 
 async def _check_bucket(table: str, bucket: Bucket, variables: Mapping[str, str], writes_probe: bool) -> list[Finding]:
     from keycluster.node.system.bucket import PROBE_NAME, S3Bucket
-    from keycluster.node.system.bucket_reader import S3Reader
 
     store, findings = S3Bucket(bucket, variables, request_s_max=REQUEST_S_MAX), []
     has_probe = await store.has_probe()
@@ -57,7 +56,7 @@ async def _check_bucket(table: str, bucket: Bucket, variables: Mapping[str, str]
         findings.append(skipped(f"{table}.objects: whether the credentials may write to {bucket}, because {why}"))
     if table == "archive":
         try:
-            await S3Reader(bucket, variables, request_s_max=REQUEST_S_MAX).names("", after="", count=1)
+            await store.names("", after="", count=1)
         except ObjectStoreFailed as error:
             raise ObjectStoreFailed(f"{error}: the archive needs s3:ListBucket") from None
     elif store.warning:

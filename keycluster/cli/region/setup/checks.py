@@ -29,6 +29,7 @@ from keycluster.node.addresses import split_address
 from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.config import NodeConfig, SealConfig, SealKind
 from keycluster.node.seal_config import CREDENTIALS_VARIABLE, reads_credential
+from keycluster.node.system.environment import open_bucket
 
 CONNECT_S_MAX: Final = 5.0
 LOOKUP_S_MAX: Final = 30.0
@@ -174,10 +175,8 @@ def _check_name_is_new(plan: Plan) -> Iterator[Finding]:
     archive, region = plan.config.archive, plan.config.region
     if archive is None or not isinstance(archive.objects, Bucket):
         return
-    from keycluster.node.system.bucket_reader import S3Reader  # It needs the extra `s3`.
-
     try:
-        directories = trio.run(S3Reader(archive.objects, plan.variables, request_s_max=REQUEST_S_MAX).folders, "")
+        directories = trio.run(open_bucket(archive.objects, plan.variables, request_s_max=REQUEST_S_MAX).folders, "")
     except ObjectStoreFailed as error:
         yield Finding(f"archive.objects: {archive.objects}: {error}")
         return

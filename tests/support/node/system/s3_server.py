@@ -88,6 +88,7 @@ class Misbehaving(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.requests.append(f"GET {self.path}")
+        type(self).last_headers = self.headers
         if self.misbehaves():
             return
         if not self.may_get or not (self.may_list or self.path in self.objects):

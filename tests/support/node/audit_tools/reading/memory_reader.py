@@ -11,7 +11,7 @@ DEADLINE_S = 10.0
 
 
 class MemoryReader:
-    """An in-memory `ObjectReader`."""
+    """An in-memory `ObjectStore`."""
 
     def __init__(self, objects: dict[str, bytes]) -> None:
         self.objects = objects
