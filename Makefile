@@ -48,7 +48,7 @@ test-nightly:
 	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips --fresh-seeds $(TEST_OPTIONS)" \
 		test-nightly-tier test-compiled sim test-planted
 
-test-nightly-tier: test-programs iam-simulate
+test-nightly-tier: test-programs iam-simulate minio
 	$(PYTEST) --numprocesses $(WORKERS) --tier nightly
 
 # Searches for today's share of the planted bugs. Any PLANTED_DAYS days in a row cover them all.
@@ -63,7 +63,7 @@ test-planted: $(INSTALLED)
 SHARD ?= 1/1
 FULL_OPTIONS = --no-skips --shard $(SHARD)
 
-test-full: test-programs iam-simulate
+test-full: test-programs iam-simulate minio
 	KEYCLUSTER_TESTS=full $(PYTEST) --numprocesses 2 $(FULL_OPTIONS)
 	$(COMPILED_PYTEST) $(FULL_OPTIONS) --tier quick --tier slow tests/node tests/client tests/region
 	KEYCLUSTER_TESTS=full $(COMPILED_PYTEST) $(FULL_OPTIONS) tests/compiled tests/cluster/wire tests/node/api
@@ -143,6 +143,14 @@ lock: $(INSTALLED)
 
 # Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
 programs: .programs/.installed .programs/node_modules/.installed .programs/python-pkcs11/.installed
+
+# The test site needs only this one of them.
+.PHONY: minio
+minio: .programs/bin/minio
+
+.programs/bin/minio:
+	micromamba create --yes --prefix $(CURDIR)/.programs/minio --override-channels --channel conda-forge minio-server
+	mkdir -p $(@D) && ln -sf ../minio/bin/minio $@
 
 # python-pkcs11, and its source distribution for its own test suite.
 .programs/python-pkcs11/.installed: .programs/.installed

@@ -620,6 +620,9 @@ class Bucket:
     def __str__(self) -> str:
         return f"s3://{self.name}/{self.prefix}".removesuffix("/")
 
+    def below(self, name: str) -> "Bucket":
+        return Bucket(self.name, f"{self.prefix}/{name}".removeprefix("/"))
+
 
 BUCKET_VARIABLES = {
     "AWS_ENDPOINT_URL_S3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),

@@ -551,6 +551,11 @@ REQUIRED_ARCHIVE_ROW: Final = Feature(
     summary="A node that lacks the archive's row doesn't take the region for one without an archive.",
     details="the region's row ends with whether there is an archive",
 )
+SHARED_SETTINGS: Final = Feature(
+    since=5,
+    summary="The region stores the settings that its nodes share, so that a restore brings them back.",
+    details="tag 174 and table 57 (`cluster/schema/region/settings.py`)",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -217,6 +217,20 @@ class NodeConfig:
     """The region version above which this node doesn't let its region rise, or None."""
     archive: ArchiveConfig | None = None
 
+    @property
+    def stores(self) -> dict[str, Path | Bucket]:
+        """The configured directories and buckets, by the name of their table: `audit` or `archive`."""
+        places = {"audit": self.audit.objects, "archive": None if self.archive is None else self.archive.objects}
+        return {table: place for table, place in places.items() if place is not None}
+
+    @property
+    def store_directories(self) -> list[Path]:
+        return [place for place in self.stores.values() if isinstance(place, Path)]
+
+    @property
+    def has_bucket(self) -> bool:
+        return any(isinstance(place, Bucket) for place in self.stores.values())
+
 
 class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
     listen: str

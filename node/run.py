@@ -5,9 +5,10 @@ separate processes. Actors start in dependency order, so a server listens only o
 reverse order.
 """
 
+import os
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -29,6 +30,7 @@ from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.data_directory import ARCHIVE_NAME, Stores
 from keycluster.node.member import Member
+from keycluster.node.membership.shared_settings import SettingsRecorder
 from keycluster.node.monitoring.listener import MonitoringListener
 from keycluster.node.monitoring.snapshot import MetricsSnapshot
 from keycluster.node.processes.pool import ServerPool
@@ -40,12 +42,13 @@ from keycluster.node.seal_config import sealing_regions
 from keycluster.node.seals.monitor import SealHealth, SealMonitor
 from keycluster.node.seals.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.seals.server import SealServer
-from keycluster.node.self_test import SelfTest
+from keycluster.node.self_test import Inspector, SelfTest
 from keycluster.node.services import NodeServices
 from keycluster.node.shared_counters import ALONE
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.suspension import WatchedClock
+from keycluster.node.system.variables import NodeVariables
 
 FATAL = (StoreError, StateDiverged, RolledBack, InvariantBroken)
 """Errors that stop the node from any actor: retrying can't help if a store or the state is corrupt."""
@@ -54,6 +57,12 @@ CONNECTIONS_GRACE_S = 1.0
 """Time that a stopping node with `drain_seconds` gives the AWS API's clients to leave their connections."""
 
 log = structlog.get_logger(__name__)
+
+
+@cache
+def _running_release() -> str:
+    """Cached, because an upgrade replaces the metadata under a running process."""
+    return version("keycluster")
 
 
 class Node:
@@ -74,8 +83,12 @@ class Node:
         release: Release = THIS_RELEASE,
         retention: LogRetention = DEFAULT_RETENTION,
         config_file: Path | None = None,
+        variables: NodeVariables | None = None,
     ) -> None:
-        """With `config_file`, the node tests its seals and accepts changes of them."""
+        """With `config_file`, the node tests itself, records its settings, and accepts changes of its seals.
+
+        `variables` are those of `environment`, which the node then reloads.
+        """
         self.config = config
         self._network = environment.network
         clock = WatchedClock(environment.clock)
@@ -124,9 +137,8 @@ class Node:
         )
         self.archiver = self._wire_archive(stores, environment)
         """None if the node has no `[archive]` setting."""
-        self._self_test = None
-        if config_file is not None and seals is not None:
-            self._self_test = SelfTest(config, config_file, [seals.refresh, self._test_delivery, self._test_archive])
+        self._self_test: SelfTest | None = None
+        self._release = _running_release()
         self.duties: NodeServices = NodeServices(
             config,
             environment=environment,
@@ -137,11 +149,25 @@ class Node:
             servers=self._servers,
             cut_other_spools=None if self.pool is None else self.pool.cut_spools,
             condition=self._condition,
-            request_self_test=(lambda: None) if self._self_test is None else self._self_test.request,
+            request_self_test=self._request_self_test,
             seals=SealHealth if seals is None else lambda: seals.health,
             archiver=lambda: None if self.archiver is None else self.archiver.condition(),
         )
-        self._seal_actors = [] if seals is None else self._wire_seals(seals, sealed_file, environment)
+        self._file_actors: list[ActorSpec] = []
+        if seals is not None:
+            self._file_actors += self._wire_seals(seals, sealed_file, environment)
+            self._file_actors += self._wire_settings(seals, variables or NodeVariables(os.environ), environment)
+
+    def _wire_settings(self, seals: SealMonitor, variables: NodeVariables, environment: Environment) -> list[ActorSpec]:
+        inspector = Inspector(self.config, seals.config_file, variables)
+        self._self_test = SelfTest(
+            inspector, [seals.refresh, self._certificate.reload, self._test_delivery, self._test_archive]
+        )
+        recorder = SettingsRecorder(self.config, environment.bucket_variables, self.member.consensus)
+        actors = [ActorSpec("shared settings", recorder.run, OnFailure.RESTART)]
+        if variables.file is not None and self.config.has_bucket:
+            actors.append(ActorSpec("environment file", variables.run, OnFailure.RESTART))
+        return actors
 
     def _wire_archive(self, stores: Stores, environment: Environment) -> Archiver | None:
         if self.config.archive is None:
@@ -237,7 +263,7 @@ class Node:
             *self.member.actors(self._bugs),
             *self.request_server.actors(),
             *self.duties.actors(),
-            *self._seal_actors,
+            *self._file_actors,
         ]
         if self.archiver is not None:
             actors += self.archiver.actors()
@@ -251,6 +277,10 @@ class Node:
             actors.append(ActorSpec("request servers", run, OnFailure.STOP_NODE))
         return actors
 
+    def _request_self_test(self) -> None:
+        if self._self_test is not None:
+            self._self_test.request()
+
     async def _test_delivery(self) -> None:
         await self.duties.flush_audit()
 
@@ -262,7 +292,7 @@ class Node:
         test, warnings = self._self_test, self.member.warnings()
         inspection = None if test is None else test.inspection
         if inspection is not None and inspection.config_error is not None:
-            warnings["config"] = f"this node wouldn't start again: {inspection.config_error}"
+            warnings["config"] = f"this node wouldn't start again, or wouldn't work: {inspection.config_error}"
         offset_ns, unsigned = self.member.replica.clock_offset_ns(self._clock.now()), self.duties.unsigned_since()
         return NodeCondition(
             warnings=tuple(NodeWarning(about=about, text=text) for about, text in warnings.items()),
@@ -272,6 +302,7 @@ class Node:
             certificate_remaining_seconds=self._certificate.seconds_left(),
             audit_unsigned_since=unsigned / SECOND if unsigned else None,
             stores_verified=self.member.upkeep.verified_at / SECOND,
+            release=self._release,
             inspection=inspection,
             is_testing=test is not None and test.is_testing,
         )
@@ -299,12 +330,11 @@ class Node:
     def _monitoring(self, restarts: Callable[[], int]) -> list[ActorSpec]:
         if self.config.metrics is None:
             return []
-        release = version("keycluster")
 
         def look() -> MetricsSnapshot:
             return MetricsSnapshot(
                 self.config,
-                release=release,
+                release=self._release,
                 member=self.member,
                 server=self.request_server,
                 duties=self.duties,

@@ -1,39 +1,52 @@
 """Tests what a running node would otherwise notice only at its next start, or minutes from now.
 
-The configuration file and the placement of the node's files are inspected regularly. `keycluster doctor` also has the
+The start-up checks run at the start and then regularly, on the files' current content. `keycluster doctor` also has the
 seals, the archive and the delivery of audit records tested, so that it doesn't report the last scheduled attempt.
+
+No list of checks foresees every edit. So only the settings with which the node has started count as proven, and any
+others are reported as not checked.
 """
 
-import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+import tomllib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import structlog
 import trio
 
+from keycluster.cluster.environment import Bucket
 from keycluster.cluster.wire.admin import NodeInspection
-from keycluster.node.config import ConfigError, NodeConfig, SealConfig, SealKind, load_config
+from keycluster.node.config import NODE_TABLES, ConfigError, NodeConfig, SealConfig, SealKind, load_config, write_config
 from keycluster.node.seals.command_files import plain_files
+from keycluster.node.startup import systemd
+from keycluster.node.startup.checks import check_startup
+from keycluster.node.startup.findings import Finding, NextStart, skipped
+from keycluster.node.startup.service import boot_paths
+from keycluster.node.system.installation import installed_release
+from keycluster.node.system.mounts import require_mount
 from keycluster.node.system.placement import is_on_machine, share_disk
-from keycluster.node.system.start_checks import directory_error, listen_conflicts, node_listeners
+from keycluster.node.system.variables import RELOADED, NodeVariables
 
-INSPECT_EVERY_S: Final = 600.0
+INSPECT_EVERY_S: Final = 30.0
 INSPECT_S_MAX: Final = 10.0
 TESTS_S_MAX: Final = 600.0
 PAUSE_S: Final = 1.0
 """The pause after a requested test. Even a read-only operator key can request one."""
 
+log = structlog.get_logger(__name__)
+
 
 class SelfTest:
     """The actor that inspects the node, and runs the given tests on request."""
 
-    def __init__(self, config: NodeConfig, config_file: Path, tests: Sequence[Callable[[], Awaitable[object]]]) -> None:
+    def __init__(self, inspector: "Inspector", tests: Sequence[Callable[[], Awaitable[object]]]) -> None:
         """Each of `tests` leaves its result in the node's status."""
         self.inspection: NodeInspection | None = None
         """None before the first inspection, and while a file system hangs."""
-        self._config = config
-        self._config_file = config_file.absolute()
+        self._inspector = inspector
         self._tests = tests
         self._requested = trio.Event()
         self._is_running = False
@@ -61,6 +74,7 @@ class SelfTest:
         self._requested, self._is_running = trio.Event(), True
         try:
             with trio.move_on_after(TESTS_S_MAX):
+                await self._inspector.variables.refresh()
                 async with trio.open_nursery() as nursery:
                     for test in (self._inspect, *self._tests):
                         nursery.start_soon(test)
@@ -71,26 +85,95 @@ class SelfTest:
         inspection = None
         with trio.move_on_after(INSPECT_S_MAX):
             inspection = await trio.to_thread.run_sync(
-                inspect, self._config, self._config_file, abandon_on_cancel=True, limiter=self._thread
+                self._inspector.inspect, abandon_on_cancel=True, limiter=self._thread
             )
+        known = self.inspection and self.inspection.config_error
+        if inspection is not None and inspection.config_error not in (None, known):
+            log.warning("a start-up check fails", reason=inspection.config_error)
         self.inspection = inspection
 
 
-def inspect(running: NodeConfig, config_file: Path) -> NodeInspection | None:
-    """Returns None if a path can't be examined. Blocking."""
-    config, error = _next_config(running, config_file)
-    trail, archive = running.audit.objects or running.data, running.archive and running.archive.objects
-    try:
-        return NodeInspection(
-            config_error=error,
-            key_files_on_data_disk=tuple(
-                str(path) for seal in config.seal.each for path in _exposed_files(seal, running.data)
-            ),
-            trail_on_machine=isinstance(trail, Path) and is_on_machine(trail),
-            archive_on_machine=isinstance(archive, Path) and is_on_machine(archive),
+class Inspector:
+    """Runs the start-up checks for a running node, and finds out where its files are. All methods block."""
+
+    def __init__(self, config: NodeConfig, config_file: Path, variables: NodeVariables) -> None:
+        self.variables = variables
+        self._running = config
+        self._start = NextStart(
+            config=config,
+            config_file=config_file.absolute(),
+            variables=variables.at_start,
+            environment_file=variables.file,
+            service=systemd.own_service(),
+            running=config,
         )
-    except OSError:
-        return None
+        self._proven = self._settings(config, variables.at_start)
+
+    def inspect(self) -> NodeInspection | None:
+        """Returns None if a path can't be examined."""
+        running = self._running
+        trail, archive = running.audit.objects or running.data, running.stores.get("archive")
+        try:
+            seals, findings = self._check()
+            return NodeInspection(
+                config_error="; ".join(one.text for one in findings if one.is_error or one.is_risk) or None,
+                start_unchecked=tuple(one.text for one in findings if one.is_skipped),
+                start_advice=tuple(one.text for one in findings if one.kind == "warning" and not one.is_risk),
+                installed_release=installed_release(),
+                key_files_on_data_disk=tuple(
+                    str(path) for seal in seals.each for path in _exposed_files(seal, running.data)
+                ),
+                trail_on_machine=self._is_on_machine(trail),
+                archive_on_machine=self._is_on_machine(archive),
+            )
+        except OSError:
+            return None
+
+    def _is_on_machine(self, place: Path | Bucket | None) -> bool:
+        if not isinstance(place, Path):
+            return False
+        try:
+            require_mount(self._start.config_file, place)
+        except OSError:  # The store is unreachable, which the node reports itself.
+            return False
+        return is_on_machine(place)
+
+    def _check(self) -> tuple[SealConfig, list[Finding]]:
+        """Returns the seals of the next start, and the findings."""
+        running, file = self._running, self._start.config_file
+        try:
+            config = running if file.is_fifo() else load_config(file)  # A pipe could be read only once.
+        except ConfigError as error:
+            return running.seal, [Finding(str(error))]
+        except OSError as error:
+            return running.seal, [Finding(f"{file}: {error.strerror}")]
+        for name in ("region", "node"):
+            if getattr(config, name) != (own := getattr(running, name)):
+                return running.seal, [Finding(f"{file}: `{name}` was edited, but the data directory belongs to {own}")]
+        variables, _ = self.variables.read()
+        findings = check_startup(replace(self._start, config=config, variables=variables))
+        if not any(finding.is_error or finding.is_risk for finding in findings):
+            findings += (
+                skipped(f"whether the node starts with {name}, which was edited after its start")
+                for name, value in self._settings(config, variables).items()
+                if value != self._proven.get(name)
+            )
+        return config.seal, findings
+
+    def _settings(self, config: NodeConfig, variables: Mapping[str, str]) -> dict[str, object]:
+        """Returns the settings that take effect only at a start, by a name for the operator."""
+        start, tables = self._start, tomllib.loads(write_config(config))
+        # The seals and `data` have exact checks, and a running node has filled in the defaults of `serve`.
+        names = sorted({*tables, *NODE_TABLES, "hold_version"} - {"seal", "data", "serve"})
+        settings: dict[str, object] = {f"`{name}` in {start.config_file}": tables.get(name) for name in names}
+        settings[str(start.environment_file)] = {name: variables[name] for name in variables.keys() - RELOADED}
+        if start.service is not None:
+            with suppress(OSError):  # `check_service` reports an unreadable unit.
+                places = {place for path in boot_paths(start) for place in (path, *path.parents)}
+                entries = systemd.fstab_entries()
+                settings[str(systemd.FSTAB)] = {place: entries.get(place) for place in places}
+                settings[start.service] = systemd.unit_settings(start.service)
+        return settings
 
 
 def _exposed_files(seal: SealConfig, data: Path) -> list[Path]:
@@ -101,35 +184,3 @@ def _exposed_files(seal: SealConfig, data: Path) -> list[Path]:
     elif seal.kind is SealKind.KEY_FILE and seal.path is not None and seal.path.exists():
         files = [seal.path]
     return files if all(not path.is_fifo() and share_disk(path, data) for path in files) else []
-
-
-def _next_config(running: NodeConfig, file: Path) -> tuple[NodeConfig, str | None]:
-    """Returns the running configuration with the file's current seals, and why the next start would fail, if so."""
-    try:
-        if file.is_fifo():  # It could be read only once.
-            return running, None
-        config = load_config(file)
-    except ConfigError as error:
-        return running, str(error)
-    except OSError as error:
-        return running, f"{file}: {error.strerror}"
-    for name in ("region", "node"):
-        if getattr(config, name) != getattr(running, name):
-            return running, f"{file}: `{name}` was edited, but the data directory belongs to {getattr(running, name)}"
-    errors = "; ".join(_start_errors(running, config))
-    return replace(running, seal=config.seal), f"{file}: {errors}" if errors else None
-
-
-def _start_errors(running: NodeConfig, config: NodeConfig) -> Iterator[str]:
-    """Directories are checked only if they were edited: the node has other warnings for those in use."""
-    if os.path.realpath(config.data) != os.path.realpath(running.data):
-        yield f"`data` was edited to {config.data}, but the node's data is in {running.data}"
-    yield from (error for _, error in listen_conflicts(node_listeners(config)))
-    for table, old, new in (("audit", running.audit, config.audit), ("archive", running.archive, config.archive)):
-        if new is None or (old is not None and old.objects == new.objects):
-            continue
-        try:
-            if error := directory_error(table, new.objects):
-                yield error
-        except OSError as failure:
-            yield f"{table}.objects: {new.objects}: {failure.strerror}"

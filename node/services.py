@@ -24,7 +24,7 @@ from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.drain import SpoolDrain
 from keycluster.node.audit.incidents import IncidentRecorder
-from keycluster.node.audit.lookup_service import TrailLookup
+from keycluster.node.audit.lookup_service import FAILED_TEXT, TrailLookup
 from keycluster.node.audit.spool_monitor import SpoolMonitor
 from keycluster.node.audit.stores import object_store, place_of
 from keycluster.node.audit.write_auditor import WriteAuditor
@@ -77,6 +77,7 @@ class NodeServices:
         request servers for `NodeStatus`."""
         self._cut_other_spools = cut_other_spools
         self._config = config
+        self._objects_disk = environment.objects_disk
         self._consensus = consensus
         self.condition = condition
         self.seals = seals
@@ -230,6 +231,11 @@ class NodeServices:
         return await self._admitter.admit(question, source=source)
 
     async def read_trail(self, question: bytes) -> bytes:
+        if self._objects_disk is not None:
+            try:
+                await self._objects_disk.run(lambda: None)
+            except OSError as error:  # The mount is absent, and its empty mount point would mean "no events".
+                raise KMSInternalException(FAILED_TEXT, detail=error.strerror or "") from None
         return await self._lookup.ask(question)
 
     def recorded(self, event: bytes) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from keycluster.cli.main import build_parser
 from keycluster.cli.old_spellings import RENAMED_COMMANDS
-from tests.support.runbook.page import blocks
+from tests.support.site.page import PAGES, blocks, has_place
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("cluster", "node", "client", "simulations", "keycluster/cli", "tests")
@@ -119,10 +119,11 @@ def test_commands_in_tables_exist() -> None:
 def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
     pages = "\n".join(
-        (ROOT / f"docs/operate/{name}.md").read_text() for name in ("runbook", "install", "backups", "seals", "upgrade")
+        (ROOT / f"docs/operate/{name}.md").read_text()
+        for name in ("runbook", "install", "backups", "restore", "seals", "upgrade")
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
-    commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#\n]+)", scripts, re.MULTILINE)
+    commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|\n]+)", scripts, re.MULTILINE)
     commands += re.findall(r"`keycluster ([a-z-]+ [^`…\[]*(?:--|[A-Z])[^`…\[]*)`", pages)
     assert len(commands) > 50
     parser = build_parser()
@@ -131,10 +132,22 @@ def test_commands_of_the_runbook_are_understood() -> None:
         parser.parse_args(shlex.split(re.sub(r"\$SINCE|\$BEFORE", "2026-12-20", with_accounts)))
 
 
-def test_no_section_of_the_runbook_is_left_out() -> None:
-    """tests/runbook/ names each heading that has commands. It runs only in full mode, so this tells sooner."""
-    tests = "".join(path.read_text() for path in (ROOT / "tests").glob("**/runbook/*.py"))
-    assert set(re.findall(r'(?:section\(|blocks\("sh"\)\[)"([^"]+)"', tests)) == set(blocks("sh"))
+NOT_ON_THE_SITE = {
+    "backups": {"Losing a region"},  # It needs two regions: runbook/test_lost_region.py.
+    "install": {"Packages", "Without the package", "In a container"},  # Builds: cli/test_packaging.py, integrations/.
+    "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
+}
+"""The headings in docs/operate/ with blocks that need more than the site of install.md."""
+
+
+def test_no_command_block_for_operators_is_left_out() -> None:
+    """tests/runbook/ runs all blocks that say where to run them. It runs only at night, so this tells sooner."""
+    files = [*(ROOT / "tests/runbook").glob("*.py"), ROOT / "tests/support/site/site.py"]
+    run = set(re.findall(r'section\("([^"]+)", "([^"]+)"', "".join(path.read_text() for path in files)))
+    for name in PAGES.keys() - {"kubernetes"}:
+        for heading, found in blocks("(?:sh|console|bash)", PAGES[name]).items():
+            assert any(map(has_place, found)) == ((name, heading) in run), (name, heading)
+            assert all(map(has_place, found)) != (heading in NOT_ON_THE_SITE.get(name, ())), (name, heading)
 
 
 def test_index_lists_every_page() -> None:

@@ -17,7 +17,8 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
-from keycluster.cli.common.installation import PACKAGE_DIRECTORY, PACKAGE_PROGRAM, TEMPLATES, template
+from keycluster.cli.common.installation import PACKAGE_PROGRAM, TEMPLATES, template
+from keycluster.node.system.installation import PACKAGE_DIRECTORY
 
 ROOT: Final = Path(__file__).parents[1]
 PYTHON: Final = f"python{sys.version_info.major}.{sys.version_info.minor}"
@@ -27,6 +28,7 @@ COMPLETIONS: Final = {
     "bash": "usr/share/bash-completion/completions/keycluster",
     "zsh": "usr/share/zsh/vendor-completions/_keycluster",
 }
+NEEDRESTART: Final = "/etc/needrestart/conf.d/keycluster.conf"
 STEP_S_MAX: Final = 1_800
 
 
@@ -54,6 +56,9 @@ def build(root: Path, *, wheels: Path, to: Path, revision: str) -> Path:
         _write(root / place / name, template(name, program=PACKAGE_PROGRAM))
     for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
         _write(root / "usr/share/doc/keycluster" / page.relative_to(ROOT), page.read_text())
+    for name in ("alerts.yml", "dashboard.json"):  # Not below doc/, which minimal systems don't install.
+        _write(root / "usr/share/keycluster" / name, (ROOT / "monitoring" / name).read_text())
+    _write(root / NEEDRESTART.removeprefix("/"), (ROOT / "deploy/debian/needrestart.conf").read_text())
     program = root / PACKAGE_PROGRAM.removeprefix("/")
     program.parent.mkdir()
     program.symlink_to("../lib/keycluster/current/bin/keycluster")
@@ -95,6 +100,7 @@ def _describe(root: Path, *, version: str, architecture: str) -> None:
         libc=platform.libc_ver()[1],
     )
     _write(root / "DEBIAN/control", control)
+    _write(root / "DEBIAN/conffiles", f"{NEEDRESTART}\n")
     for name in ("postinst", "prerm", "postrm"):
         _write(root / "DEBIAN" / name, (ROOT / "deploy/debian" / name).read_text())
         (root / "DEBIAN" / name).chmod(0o755)

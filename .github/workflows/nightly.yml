@@ -19,10 +19,10 @@ jobs:
   nightly:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The runbook's tests create namespaces as root, and install Keycluster with the system's Python.
+    # The runbook's tests create namespaces and cgroups as root, and install Keycluster with the system's Python.
     container:
       image: debian:12
-      options: --privileged --init --shm-size 2g
+      options: --privileged --init --shm-size 2g --volume /tmp # The machines' overlay file systems can't be on another.
     env:
       DEBIAN_FRONTEND: noninteractive
       LANG: C.UTF-8
@@ -34,7 +34,7 @@ jobs:
         run: |
           apt-get update
           apt-get install --yes build-essential ca-certificates curl default-jdk-headless git gnupg iproute2 jq maven \
-            openssl procps python3-dev python3-venv systemd
+            bzip2 debootstrap openssl procps python3-dev python3-venv systemd
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v4
         with:
@@ -47,6 +47,10 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: make test-nightly
       - uses: actions/upload-artifact@v4
         if: failure()

@@ -58,6 +58,7 @@ from keycluster.cluster.schema.region import (
     public_address,
     quotas,
     restore,
+    settings,
     status,
 )
 from keycluster.cluster.schema.region import rotation as region_rotation
@@ -114,6 +115,7 @@ DECLARATIONS: Final = (
     *backups.DECLARATIONS,
     *archive.DECLARATIONS,
     *public_address.DECLARATIONS,
+    *settings.DECLARATIONS,
     *restore.DECLARATIONS,
     *region_rotation.DECLARATIONS,
     *revocations.DECLARATIONS,

@@ -82,6 +82,7 @@ class Table(IntEnum):
     PUBLIC_ADDRESS = 54  # empty: there is at most one row. It is in `region/public_address.py`, from version 4 on.
     FORGOTTEN = 55  # node id
     ROTATION = 56  # empty: there is only one row. It is in `region/rotation.py`.
+    SETTINGS = 57  # empty: there is at most one row. It is in `region/settings.py`, from version 5 on.
     VOIDS = 58  # empty: there is at most one row. It is in `region/voids.py`, from version 4 on.
     AUDIT_SPOOLS = 65  # node id. Tables 65 and 66 are defined in `audit/spools.py`, from version 3 on.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id

@@ -102,6 +102,8 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """Absent if the region has no archive."""
     exposure: BackupExposure | None = None
     """Absent if the node runs release 0.3.0 or an older one."""
+    has_keys_in_hsms: bool | None = None
+    """Whether a custom key store has keys, whose material only HSM backups have. Absent before release 0.5.0."""
 
     @property
     def is_archived(self) -> bool:
@@ -165,10 +167,15 @@ class NodeWarning(Shape, frozen=True, kw_only=True):
 
 
 class NodeInspection(Shape, frozen=True, kw_only=True):
-    """The result of a node's last inspection of its own files, at most ten minutes old."""
+    """The result of a node's last inspection of its own files, which it repeats every 30 seconds."""
 
     config_error: str | None = None
-    """The reason why the node wouldn't start with its configuration file's current content."""
+    """The reason why the node wouldn't start, or wouldn't work, after a reboot."""
+    start_unchecked: tuple[str, ...] = ()
+    """The start-up checks that couldn't be made, each with the reason."""
+    start_advice: tuple[str, ...] = ()
+    installed_release: str | None = None
+    """The release that the node would run after a restart. Absent before release 0.5.0."""
     key_files_on_data_disk: tuple[str, ...] = ()
     """The seals' key files that are on the same disk as the data directory."""
     trail_on_machine: bool
@@ -195,6 +202,8 @@ class NodeCondition(Shape, frozen=True, kw_only=True):
     """Whether a requested self-test is still running."""
     stores_verified: UnixSeconds | None = None
     """The time of the last verification that the node's log and state passed. Absent before release 0.5.0."""
+    release: str | None = None
+    """The release that the node runs. Absent before release 0.5.0."""
 
 
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):

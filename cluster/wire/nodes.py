@@ -3,7 +3,15 @@
 They exist only in the native API. Fields are named and encoded like those in operations.py.
 """
 
+from typing import Final
+
 from keycluster.cluster.wire.shape import Shape
+
+PROBE_USER_AGENT: Final = "keycluster-doctor"
+NODE_HEADER: Final = "x-keycluster-node"
+"""With this header, the AWS API names its node to an authenticated client that has that user agent."""
+SEALED_RESPONSE: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 7\r\n\r\nsealed\n"
+"""The response of a sealed node's native port to a plain HTTP GET. Its certificate is sealed too, so it has no TLS."""
 
 
 class ListNodesRequest(Shape, frozen=True, kw_only=True):

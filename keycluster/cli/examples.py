@@ -7,6 +7,7 @@ _ARGUMENTS: Final = {
     "setup": [
         "--new-region on-prem-1 --az room-a --seal tang:http://tang.example.net --bucket s3://kms",
         "--join --seal tang:http://tang.example.net",
+        "--restore s3://kms --az room-a --seal tang:http://tang.example.net",
     ],
     "status": ["--dir demo", "--endpoints operator.json --json"],
     "doctor": ["--endpoints operator.json", "--ignore zones --json"],

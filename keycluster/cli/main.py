@@ -43,6 +43,10 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
         options = build_parser(words).parse_args(words)
         failed, output = int(options.failed), Output(json=options.json)
         check_system(options)
+        if bucket_file := vars(options).get("bucket_file"):
+            from keycluster.cli.common.environment_file import use_bucket_variables
+
+            use_bucket_variables(bucket_file)
         with _without_root(options):
             status: int | None = options.run(options, output)
         if sys.stdout is not None:

@@ -90,3 +90,9 @@ ADDED_FLAGS: Final = {
     "region init": ("--custodian",),
 }
 """New flags of released commands that would otherwise make a released abbreviation ambiguous."""
+ADDED_IN_0_5: Final = {
+    **dict.fromkeys(("audit query", "audit usage", "audit verify", "backup create", "backup verify"), ("--env-file",)),
+    **dict.fromkeys(("region restore", "region confirm-restore"), ("--env-file",)),
+    "setup": ("--restore", "--region", "--shares-file", "--until", "--lose-later-keys", "--partial", "--trust-log"),
+}
+"""The same for release 0.5.0. These also give way to `ADDED_FLAGS`, which release 0.4.0 had."""

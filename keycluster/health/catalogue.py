@@ -45,6 +45,8 @@ class Check:
     """The subjects of the nodes' own warnings that belong to this check."""
     alerts: tuple[str, ...] = ()
     """The rules in monitoring/alerts.yml that watch the same, without their prefix `Keycluster`."""
+    topics: tuple[str, ...] = ()
+    """Kinds of findings that some sound sites always have, for `doctor --ignore CHECK:TOPIC`."""
 
 
 def _warning(remedy: str, *command: str) -> Advice:
@@ -99,14 +101,17 @@ CHECKS: Final = (
     Check(
         "restart",
         "Could every node restart by itself?",
-        "operate/seals.md#when-a-seal-is-lost",
+        "operate/monitoring.md#start-up-checks",
         Needs.SELF_TESTS,
         availability.restart,
         {
             "seal": _warning("Keep the node running. On its machine, `keycluster seal test` tries each seal."),
-            "config": _warning("Correct the file. On its machine, `keycluster config check` lists all errors."),
+            "config": _warning(
+                "Correct that before the node stops. `keycluster config check` tests it on its machine."
+            ),
         },
         ("SealFails", "CannotRestart"),
+        topics=("unchecked",),
     ),
     Check(
         "theft",
@@ -128,6 +133,7 @@ CHECKS: Final = (
             *("NoRecoveryKey", "NoBackup", "BackupOld", "KeysUnprotected"),
             *("ArchiveLagging", "ArchiveFailing", "ArchiveSnapshotOverdue"),
         ),
+        topics=("hsm",),
     ),
     Check(
         "trail",
@@ -143,7 +149,12 @@ CHECKS: Final = (
         ("AuditOnMachine", "AuditStops", "AuditUndelivered", "AuditUnsigned"),
     ),
     Check(
-        "address", "Does the public address work?", "operate/load-balancing.md", Needs.ANY_STATUS, connections.address
+        "address",
+        "Does the public address work?",
+        "operate/load-balancing.md",
+        Needs.ANY_STATUS,
+        connections.address,
+        topics=("coverage",),
     ),
     Check(
         "clocks",
@@ -184,7 +195,8 @@ CHECKS: Final = (
         "upgrade",
         "Is the last upgrade finished?",
         "operate/upgrade.md",
-        Needs.CONDITIONS,
+        Needs.SELF_TESTS,
+        machines.releases,
         subjects={"version": _warning("Run one release on all nodes, without hold_version.")},
     ),
     Check(
@@ -250,6 +262,7 @@ class Result:
     check: Check
     findings: tuple[Finding, ...]
     """The most serious comes first."""
+    advice: tuple[Finding, ...] = ()
 
     @property
     def outcome(self) -> str:
@@ -259,7 +272,12 @@ class Result:
 
 def run_checks(region: RegionHealth) -> list[Result]:
     """Returns a result for every check. One that lacks a report has a finding that says so."""
-    return [Result(check, _merged(_findings(check, region))) for check in CHECKS]
+    results = []
+    for check in CHECKS:
+        found = _merged(_findings(check, region))
+        advice = tuple(one for one in found if one.severity is Severity.ADVICE)
+        results.append(Result(check, tuple(one for one in found if one not in advice), advice))
+    return results
 
 
 def problems(region: RegionHealth) -> list[tuple[Check, Finding]]:

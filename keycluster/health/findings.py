@@ -14,6 +14,8 @@ class Severity(StrEnum):
     WARNING = "warning"
     UNKNOWN = "unknown"
     """The check couldn't be made. It never counts as passed."""
+    ADVICE = "advice"
+    """An improvement. It changes neither a check's result nor an exit status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,8 @@ class Finding:
     """Whether the region was set up this way, and nothing has broken. `status` only summarises these."""
     is_reported: bool = False
     """Whether `problem` is a node's own warning, which includes its advice."""
+    topic: str = ""
+    """One of its check's `topics`, by which an operator can accept it without the check's other findings."""
 
     @property
     def rank(self) -> int:

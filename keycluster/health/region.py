@@ -16,6 +16,9 @@ from keycluster.cluster.wire.admin import (
 UNKNOWN_SUBJECT: Final = ""
 """The subject of the warnings from a release that doesn't report subjects."""
 
+SEALED: Final = "it runs, but is sealed"
+"""The trouble of a node that waits for a seal."""
+
 _FULL_DISKS: Final = re.compile(r"disk nearly full on ([^:]+):")
 
 
@@ -50,6 +53,20 @@ class NodeHealth:
         return tuple(NodeWarning(about=UNKNOWN_SUBJECT, text=text) for text in texts)
 
     @property
+    def is_sealed(self) -> bool:
+        return self.trouble == SEALED
+
+    @property
+    def release(self) -> str | None:
+        return None if self.condition is None else self.condition.release
+
+    @property
+    def pending_release(self) -> str | None:
+        """The installed release, if the node doesn't run it yet."""
+        installed = None if self.inspection is None else self.inspection.installed_release
+        return None if installed == self.release else installed
+
+    @property
     def serves(self) -> bool:
         return self.status is not None and self.status.serving
 
@@ -63,6 +80,8 @@ class AddressTest:
     attempts: int = 0
     failures: tuple[str, ...] = ()
     certificate_remaining_s: float | None = None
+    missed: tuple[str, ...] = ()
+    """The serving nodes that no request reached, although none failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +89,7 @@ class RegionHealth:
     nodes: tuple[NodeHealth, ...]
     newest: NodeStatusResponse | None
     """The leader's status, or else the one with the highest term. None if no node responds."""
-    address: AddressTest | str = "only `keycluster doctor` tests it"
+    address: AddressTest | str = "only `keycluster status` and `doctor` test it"
     """A string says why the address wasn't tested."""
     rotation: DescribeRotationResponse | str = "only `keycluster doctor` asks for them"
     """The region's CAs. A string says why they are unknown."""
@@ -88,6 +107,12 @@ class RegionHealth:
     @property
     def leader(self) -> NodeHealth | None:
         return next((node for node in self.nodes if node.is_leader), None)
+
+    @property
+    def sealed_text(self) -> str:
+        """Names the nodes that wait for a seal. Empty if there are none."""
+        sealed = [node.id for node in self.nodes if node.is_sealed]
+        return f"{', '.join(sealed)} {'is' if len(sealed) == 1 else 'are'} sealed" if sealed else ""
 
     @property
     def serving(self) -> int:

@@ -30,6 +30,7 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     UnrecognizedClientException,
 )
+from keycluster.cluster.wire.nodes import NODE_HEADER, PROBE_USER_AGENT
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.api.aws_services import AwsService, AwsServices, missing_service
 from keycluster.node.api.buffers import BufferBudget, ConnectionBuffer
@@ -68,6 +69,7 @@ _VARIANT_AT: Final = 19
 _VARIANTS: Final = bytes.maketrans(b"0123456789abcdef", 4 * b"89ab")
 READ_REST_SECONDS: Final = 5.0
 READ_REST_PAUSE_SECONDS: Final = 0.5
+_PROBE_AGENT: Final = PROBE_USER_AGENT.encode()
 _INVOCATION_LABEL: Final = b"keycluster/aws/request-id/1"
 
 _Manner = tuple[AwsService, bool, bool]
@@ -413,6 +415,8 @@ class _Connection(ConnectionHandler):
         server = self._server
         server.counts.count(released, trio.current_time() - came)
         date, keeps_alive = server.date_line(), True
+        if self._user_agent == _PROBE_AGENT and self._account:
+            date += b"%b: %b\r\n" % (NODE_HEADER.encode(), server.context.node.encode())
         content: list[bytes] = []
         for answer, (service, wants_alive, is_head), request_id in zip(released, manners, request_ids, strict=True):
             status, body = service.encode(answer, request_id)

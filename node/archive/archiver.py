@@ -36,6 +36,7 @@ SNAPSHOT_EVERY_NS: Final = DAY
 DOUBT_EVERY_S: Final = 3_600.0
 """The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
 CHECK_EVERY_S: Final = 300.0
+REREAD_S_MAX: Final = 10.0
 PRUNE_EVERY_S: Final = 3_600.0
 STAND_IN_S: Final = 60.0
 """The time for which a snapshot is overdue before a node other than the leader takes it."""
@@ -69,6 +70,7 @@ class Archiver:
         self._consensus = consensus
         self._diverged_upto = source.diverged_upto
         self._doubtful_upto, self._doubted_at = LogIndex(0), -inf
+        self._helpers = environment.helpers
         self._checker = ChainChecker(environment.helpers)
         self._entropy = entropy = environment.entropy
         store = open_archive(config.objects, environment)
@@ -96,6 +98,7 @@ class Archiver:
         self._repaired: tuple[ChainFault, float] | None = None
         self._check_at = -inf
         self._checked: trio.Event | None = None  # For the callers of `check_now` that wait for the next step.
+        self._rereads = False  # Whether the next check is a requested one.
         self._prune_at = -inf
         self._snapshot_at = -inf  # The earliest time for the next attempt.
         self._snapshot_failure: str | None = None
@@ -120,12 +123,15 @@ class Archiver:
     async def check_now(self) -> None:
         """Compares the store with the chain, and returns once `condition` has the result. The caller sets a deadline.
 
-        A node that doesn't serve checks nothing, because its chain may be outdated.
+        A node that doesn't serve checks nothing, because its chain may be outdated. The leader also reads the chain
+        again, for up to `REREAD_S_MAX`, and archives a segment: an idle region wouldn't notice that it may no longer.
         """
         if self._checked is None:
             self._checked = trio.Event()
         self._watcher.ring()
         await self._checked.wait()
+        if self._destination.is_leader and self._failure is None:
+            await self._segments.flush()
 
     def _check_soon(self) -> None:
         self._check_at = -inf
@@ -150,7 +156,7 @@ class Archiver:
         """Only a step that begins after a call of `check_now` ends that call's wait."""
         checked, self._checked = self._checked, None
         if checked is not None:
-            self._check_at = -inf
+            self._check_at, self._rereads = -inf, True
         try:
             return await self._step() if self._consensus.may_serve() else RETRY_S / 5
         finally:
@@ -218,9 +224,12 @@ class Archiver:
         fault = await self._destination.check_end(archive, chain)
         if fault is None and is_leader:
             fault = await self._checker.check(self._destination.timeline(archive), chain)
+        if fault is None and is_leader and self._rereads:
+            with trio.move_on_after(REREAD_S_MAX):
+                fault = await ChainChecker(self._helpers).check(self._destination.timeline(archive), chain)
         if fault is not None:
             return fault
-        self._failure, self._check_at = None, now + CHECK_EVERY_S
+        self._failure, self._check_at, self._rereads = None, now + CHECK_EVERY_S, False
         if is_leader and now >= self._prune_at:
             self._prune_at = now + PRUNE_EVERY_S
             await self._prune(archive, chain)

@@ -127,6 +127,15 @@ class SegmentWriter:
             self._waiting = self._wanted, trio.current_time()
             self._woken.set()
 
+    async def flush(self) -> None:
+        """Returns once the applied entries are archived, or can't be. The caller sets a deadline."""
+        self.want(index := self._consensus.view.applied_index)
+        while self.failure is None and self._consensus.may_serve():
+            archive = self._destination.archive()
+            if archive is None or archive.chain is None or archive.chain.end >= index:
+                return
+            await trio.sleep(URGENT_INTERVAL_S)
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         backoff, began = Backoff(first_s=RETRY_S, longest_s=RETRY_S_MAX), -inf

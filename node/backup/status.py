@@ -1,7 +1,7 @@
 """Reports whether the region could be restored: its recovery key and its newest verified backup."""
 
 from keycluster.cluster import features
-from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.schema.region.backups import (
     load_current_backup,
     load_recovery_key,
@@ -25,4 +25,5 @@ def backup_status(
         last_backup=None if last is None else last.taken / SECOND,
         archive=archive,
         exposure=exposure,
+        has_keys_in_hsms=bool(state.scan(Table.STORE_KEYS, limit=1)),
     )

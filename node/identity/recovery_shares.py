@@ -116,6 +116,11 @@ def is_share(text: str) -> bool:
     return True
 
 
+def spelled_out(text: str) -> str:
+    """Returns a share's words as `split_secret` gave them. Raises `ShareRefused`."""
+    return _parse(text)[1]
+
+
 def _parse(text: str) -> tuple[Share, str]:
     """Returns the parsed share and its unabbreviated words. Raises `ShareRefused`."""
     given = words_in(text[:TEXT_CHARACTERS_MAX])

@@ -20,6 +20,7 @@ from keycluster.cluster.raft.messages import (
     encode_version,
 )
 from keycluster.cluster.schema.commands import Caller, CommandBody, encode_command, region_caller, stamp
+from keycluster.cluster.schema.region.access_keys import NewAccessKey
 from keycluster.cluster.schema.region.founding import FoundRegion
 from keycluster.cluster.schema.region.members import MemberRole, NewMember
 from keycluster.cluster.store.log import LogStore
@@ -185,6 +186,11 @@ def first_member(config: NodeConfig, secrets: NodeSecrets) -> NewMember:
     )
 
 
+def first_operator(key: NewAccessKey, config: NodeConfig) -> Caller:
+    """Returns the caller of the commands that a new or restored region runs before it serves."""
+    return Caller(key.account, key.principal, key.access_key_id, credential_version=1, source=config.node)
+
+
 def _create_stores(
     config: NodeConfig,
     founding: FoundRegion,
@@ -211,9 +217,7 @@ def _create_stores(
     ]
     if version >= features.VERSION_ENTRIES.since:
         first.append((EntryKind.VERSION, encode_version(version)))
-    new = founding.access_key
-    operator = Caller(new.account, new.principal, new.access_key_id, credential_version=1, source=config.node)
-    first += [command(body, operator) for body in bodies]
+    first += [command(body, first_operator(founding.access_key, config)) for body in bodies]
     entries = [
         Entry(FIRST_TERM, LogIndex(index), kind, payload) for index, (kind, payload) in enumerate(first, start=1)
     ]

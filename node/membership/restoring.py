@@ -5,6 +5,7 @@ a new region (`state_machine/region/restore.py`), and a membership with this nod
 here, so an unusable backup is detected now rather than on the node's first start.
 """
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -21,7 +22,7 @@ from keycluster.cluster.raft.messages import (
     encode_membership_entry,
 )
 from keycluster.cluster.schema.audit.digests import AuditChainRecord
-from keycluster.cluster.schema.commands import encode_command, region_caller, stamp
+from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller, stamp
 from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberRole
@@ -30,7 +31,7 @@ from keycluster.cluster.schema.region.restore import RestoreRegion
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
-from keycluster.cluster.types import AccountId, ClusterTime, LogIndex, Term, WallTime
+from keycluster.cluster.types import AccountId, ClusterTime, LogIndex, RunningTime, Term, WallTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.backup.state_files import install_backup
@@ -39,7 +40,8 @@ from keycluster.node.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLD
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, seal_access_key
 from keycluster.node.identity.certificates import open_authority
 from keycluster.node.identity.pki import AuthorityName
-from keycluster.node.membership.bootstrap import FoundedRegion, first_member, new_secrets
+from keycluster.node.membership.bootstrap import FoundedRegion, first_member, first_operator, new_secrets
+from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import Seal, write_secrets
 from keycluster.node.seals.source import new_seal
 
@@ -58,7 +60,8 @@ class RestoredRegion(FoundedRegion):
     """Time of the last write in the backup."""
     last_digest: ClusterTime
     """End time of the newest audit trail digest recorded in the backup, or 0 if there is none."""
-    last_index: int = 0
+    last_index: int
+    former: FormerSettings
 
 
 def restore_region(
@@ -69,10 +72,12 @@ def restore_region(
     access_key: AccessKeySecret,
     environment: Environment,
     seal: Seal | None = None,
+    adopt_settings: Callable[[FormerSettings], Sequence[CommandBody]] = lambda _: (),
 ) -> RestoredRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
-    `seal` replaces the configured one.
+    `seal` replaces the configured one. `adopt_settings` is called before the node is complete, so that no interruption
+    leaves a node without them. It returns commands for the new operator to run first.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `RestoreFailed`, `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError`, `StoreError` or `OSError`,
@@ -112,14 +117,18 @@ def restore_region(
                 backup_time=last_change if region.version >= features.BACKUP_TIME.since else ClusterTime(0),
                 from_archive=backup.from_archive,
             )
-            payload = stamp(
-                encode_command(command, region_caller(config.node)), now, 0 if clock is None else clock.running_ns
-            )
-            _begin(config, backup.snapshot, payload, state, keyring, environment=environment)
+            former, operator = FormerSettings.of(state.view), first_operator(command.access_key, config)
+            running_ns = RunningTime(0) if clock is None else clock.running_ns
+            commands = [
+                encode_command(command, region_caller(config.node)),
+                *(encode_command(body, operator, asked=running_ns) for body in adopt_settings(former)),
+            ]
+            payloads = [stamp(one, now, running_ns) for one in commands]
+            _begin(config, backup.snapshot, payloads, state, keyring, environment=environment)
         finally:
             state.close()
         write_secrets(secrets, seal, data=config.data, disk=disk, entropy=entropy)
-    return RestoredRegion(access_key, secrets.client_ca, last_change, last_digest, backup.snapshot.index)
+    return RestoredRegion(access_key, secrets.client_ca, last_change, last_digest, backup.snapshot.index, former)
 
 
 def _check_room(data: Path, backup: OpenedBackup, environment: Environment) -> None:
@@ -153,19 +162,18 @@ def _last_digest(view: StateReader) -> ClusterTime:
 def _begin(
     config: NodeConfig,
     snapshot: SnapshotMeta,
-    command: bytes,
+    commands: Sequence[bytes],
     state: StateStore,
     keyring: Keyring,
     *,
     environment: Environment,
 ) -> None:
-    """Writes and applies the first two log entries of the restored region."""
+    """Writes and applies the first log entries of the restored region. The membership follows the first command."""
     term = Term(snapshot.term + 1)
     membership = encode_membership_entry(Membership(voters=(config.node,)))
-    entries = (
-        Entry(term, LogIndex(snapshot.index + 1), EntryKind.COMMAND, command),
-        Entry(term, LogIndex(snapshot.index + 2), EntryKind.MEMBERSHIP, membership),
-    )
+    contents = [(EntryKind.COMMAND, command) for command in commands]
+    contents.insert(1, (EntryKind.MEMBERSHIP, membership))
+    entries = [Entry(term, LogIndex(index), *content) for index, content in enumerate(contents, snapshot.index + 1)]
     keys = keyring.state_keys(keyring.newest)
     log = LogStore.create(environment.disk, config.data / LOG_FOLDER, keys, base=snapshot)
     try:

@@ -375,6 +375,21 @@ class RealDisk:
         return unlock
 
 
+class MountedDisk(RealDisk):
+    """The disk of a store's directory. `run` first calls `require_mount`, which raises OSError if it is absent."""
+
+    def __init__(self, require_mount: Callable[[], None]) -> None:
+        super().__init__(abandons=True)
+        self._require_mount = require_mount
+
+    async def run(self, work: Callable[[], T]) -> T:
+        def if_mounted() -> T:
+            self._require_mount()
+            return work()
+
+        return await super().run(if_mounted)
+
+
 def real_environment(variables: Renewable[Mapping[str, str]] = os.environ) -> Environment:
     """Creates the production environment. Call it once per node or command. `variables` are for buckets."""
     # Needs Linux, unlike the commands that only read files or buckets through this module.

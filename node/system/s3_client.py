@@ -100,7 +100,8 @@ class S3Client:
         """
         self._bucket = bucket
         self._request_s_max = request_s_max
-        self._variables = lambda: present(variables)  # A function, so that no repr shows the credentials.
+        # A function, so that no repr shows the credentials.
+        self._variables: Callable[[], Mapping[str, str]] = lambda: present(variables)
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
         self._opened: tuple[Mapping[str, str], Any] | None = None
         if not callable(variables):

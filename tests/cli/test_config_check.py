@@ -209,7 +209,7 @@ def test_a_bucket_without_credentials(file: Path, monkeypatch: pytest.MonkeyPatc
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.delenv(name, raising=False)
     change(file, "[aws]", '[audit]\nobjects = "s3://trail"\n\n[aws]')
-    _, finding = check_config(file)
+    finding, _ = check_config(file)
     assert (finding.kind, "s3://trail" in finding.text) == ("skipped", True)
     (environment := file.parent / "environment").write_text("# None yet.\n")
     assert main(["config", "check", str(file), "--env-file", str(environment)]) == 1
@@ -239,10 +239,12 @@ def test_root_runs_no_program_from_a_file_that_another_user_can_edit(file: Path)
     assert list(file.parent.iterdir()) == [file]
 
 
-def test_an_environment_file_is_read_as_by_systemd(tmp_path: Path) -> None:
+def test_an_environment_file_may_be_written_for_systemd_or_a_shell(tmp_path: Path) -> None:
     (path := tmp_path / "environment").write_text('; note\nA=b c\n B = \'d\\"\' \nC="e\\"\\n"\nD=\n')
     assert read_environment_file(path) == {"A": "b c", "B": 'd\\"', "C": 'e"\\n', "D": ""}
-    path.write_text("A=b\nexport SECRET=hidden\n")
+    path.write_text("export A=b#c  # note\nB='d # e' # note\nC= # note\n")
+    assert read_environment_file(path) == {"A": "b#c", "B": "d # e", "C": ""}
+    path.write_text("A=b\nset SECRET=hidden\n")
     with pytest.raises(CommandFailed, match="line 2 isn't NAME=VALUE") as failure:
         read_environment_file(path)
     assert "hidden" not in str(failure.value).replace(str(path), "")

@@ -115,8 +115,9 @@ def test_a_region_in_which_no_node_serves_accepts_no_writes():
 def test_an_older_release_passes_no_check_that_it_cannot_answer():
     found = results(status("n1"), status("n2"), status("n3", condition=None, warnings=("its own words",)))
     assert {name for name, result in found.items() if result.outcome == "unknown"} == {
-        *("restart", "theft", "backups", "trail", "clocks", "certificates", "disks", "upgrade", "key-stores")
+        *("restart", "theft", "backups", "trail", "clocks", "certificates", "disks", "address", "key-stores")
     }
+    assert found["upgrade"].outcome == "warning"
     assert found["state"].findings[0].problem == "its own words"
 
 
@@ -131,6 +132,7 @@ CASES = [
     ({"condition": condition(inspection=None)}, "theft", "unknown", "couldn't inspect"),
     ({"backups": backups(last_backup=NOW - 4 * DAY_S)}, "backups", "warning", "4 days old"),
     ({"backups": backups(exposure=BackupExposure())}, "backups", "unknown", "still counting"),
+    ({"backups": backups(has_keys_in_hsms=True)}, "backups", "unknown", "keys in custom key stores"),
     ({"backups": backups(records_backups=False)}, "backups", "unknown", "doesn't count"),
     (
         {"backups": backups(archive=ARCHIVE, exposure=BackupExposure(keys=1, oldest=NOW - 600))},

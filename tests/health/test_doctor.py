@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import cycle
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -74,8 +75,9 @@ def sealed_by(program, config):
     return replace(config, seal=SealConfig(SealKind.COMMAND, command=(str(program),)))
 
 
-async def forwarder(nursery, target):
-    """Starts a load balancer with one backend, and returns its address."""
+async def forwarder(nursery, *targets):
+    """Starts a round-robin load balancer, and returns its address."""
+    turns = cycle(targets)
 
     async def copy(source, sink, scope):
         with suppress(trio.BrokenResourceError):
@@ -84,7 +86,11 @@ async def forwarder(nursery, target):
         scope.cancel()
 
     async def forward(client):
-        async with await trio.open_tcp_stream(*split_address(target)) as node, trio.open_nursery() as both:
+        try:
+            node = await trio.open_tcp_stream(*split_address(next(turns)))
+        except OSError:
+            return
+        async with node, trio.open_nursery() as both:
             both.start_soon(copy, client, node, both.cancel_scope)
             both.start_soon(copy, node, client, both.cancel_scope)
 
@@ -108,10 +114,12 @@ async def test_a_region_that_is_fit_for_production(tmp_path, s3, unseal, nursery
 
     async with patient_region(tmp_path, azs="abc", adjust=production) as patient:
         await patient.run(f"recovery-key create --shares 2/3 --shares-to {tmp_path}/shares")
-        own = patient.region.config("n0").aws.advertised
+        own, *others = (patient.region.config(f"n{number}").aws.advertised for number in range(3))
         await patient.run(f"region address set https://{own}")
         await patient.finds("address", "is the address of n0 alone")
-        await patient.run(f"region address set https://{await forwarder(nursery, own)}")
+        await patient.run(f"region address set https://{await forwarder(nursery, own, others[0])}")
+        await patient.finds("address", "none of")
+        await patient.run(f"region address set https://{await forwarder(nursery, own, *others)}")
         await patient.passes("backups")
         await patient.run(f"access-key create --account {ACCOUNT} --scope read --save {tmp_path}/read.json")
         patient.endpoints = tmp_path / "read.json"

@@ -6,7 +6,8 @@ import pytest
 
 from keycluster.cli.region.address_probe import _failure
 from keycluster.node.config import load_config
-from keycluster.node.self_test import inspect
+from keycluster.node.self_test import Inspector
+from keycluster.node.system.variables import NodeVariables
 
 CONFIG = """
 region = "r"
@@ -50,4 +51,7 @@ def test_a_command_that_only_reads_files_on_the_data_disk(tmp_path, command, is_
     (tmp_path / "data").mkdir()
     (tmp_path / "secret").touch()
     (file := tmp_path / "node.toml").write_text(CONFIG % json.dumps(command))
-    assert inspect(load_config(file), file).key_files_on_data_disk == (str(tmp_path / "secret"),) * is_found
+    assert (
+        Inspector(load_config(file), file, NodeVariables({})).inspect().key_files_on_data_disk
+        == (str(tmp_path / "secret"),) * is_found
+    )

@@ -11,7 +11,7 @@ import pytest
 from tests.support.cli.packaging import ROOT, copy_sources
 from tests.support.processes import ServerProcess
 from tests.support.programs import program
-from tests.support.runbook.page import blocks
+from tests.support.site.page import blocks
 
 pytestmark = pytest.mark.timeout(1_200)
 README = (ROOT / "README.md").read_text()

@@ -114,8 +114,8 @@ OTHERS = {
     },
     "paths that are only printed": {"config haproxy --ca-path", "config prometheus --ca-path"},
     "files of setup (tests/region/test_setup_guards.py, test_root_trust.py)": {
-        "setup --ca-file", "setup --certificate", "setup --custodian", "setup --data", "setup --env-file",
-        "setup --private-key", "setup --shares-to", "setup --token-file", "config check --env-file",
+        "setup --ca-file", "setup --certificate", "setup --custodian", "setup --data",
+        "setup --private-key", "setup --shares-to", "setup --token-file", "--env-file",
     },
     "a benchmark's report (tests/region/test_bench_load.py)": {"test bench --report"},
     "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {
@@ -146,7 +146,7 @@ SHARED = {
     "--public-key",
     "--shares-file",
 }
-SHARED |= {"--approvals", "--credentials", "--so-pin-file", "--tenant", "--user-pin-file"}
+SHARED |= {"--approvals", "--credentials", "--env-file", "--so-pin-file", "--tenant", "--user-pin-file"}
 """Options that many commands read with the same code."""
 
 VICTIMS = {

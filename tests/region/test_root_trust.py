@@ -11,10 +11,10 @@ import pytest
 
 from keycluster.cli.common.installation import TEMPLATES, template, unit_word
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.common.startup import units
 from keycluster.cli.main import main
 from keycluster.cli.region.setup import command, seals, service, steps
 from keycluster.cli.region.setup.questions import Dialogue
+from keycluster.node.startup import units
 from keycluster.node.system.environment import real_environment
 from tests.support.region.setup_machine import SetupMachine
 
@@ -98,14 +98,18 @@ def test_systemd_reads_nothing_from_a_nodes_directories() -> None:
 @pytest.mark.parametrize("noun", ["node", "hsm"])
 @pytest.mark.parametrize(
     ("content", "shown"),
-    [("SSLKEYLOGFILE=/nonexistent\n", "SSLKEYLOGFILE is set"), ("export A=hidden\n", "line 1"), (None, "absent.toml")],
+    [("SSLKEYLOGFILE=/nonexistent\n", "SSLKEYLOGFILE is set"), ("set A=hidden\n", "line 1"), (None, "absent.toml")],
 )
 def test_a_node_reads_its_environment_file(machine: SetupMachine, noun: str, content: str | None, shown: str) -> None:
     """A file that it can't use doesn't stop it, because a drop-in may give systemd the same file."""
     machine.variables["KEYCLUSTER_ENVIRONMENT_FILE"] = str(path := machine.directory / "environment")
     if content is not None:
         path.write_text(content)
-    errors = machine.run(noun, "run", "--config", str(machine.directory / "absent.toml"), status=1)
+    config = machine.directory / "absent.toml"
+    if (noun, "SSLKEYLOGFILE" in shown) == ("node", True):  # A node's start-up checks need its configuration.
+        machine.run("setup", *machine.options, "--prepare", "r-1", "--az", "a", "--node", "n", "--no-bucket")
+        config = machine.config
+    errors = machine.run(noun, "run", "--config", str(config), status=1)
     assert shown in errors
     assert ("absent.toml" in errors) == ("SSLKEYLOGFILE" not in shown)
     assert "hidden" not in errors

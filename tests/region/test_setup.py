@@ -4,6 +4,7 @@ import json
 import os
 import pty
 import select
+import shutil
 import socket
 import subprocess
 import sys
@@ -13,9 +14,10 @@ import pytest
 
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.node.config import load_config
-from tests.support.node.system.s3_server import moto_server
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server
 from tests.support.region.setup_machine import COMMAND_S_MAX, SetupMachine
-from tests.support.runbook.page import SHARE, on_screen
+from tests.support.site.page import SHARE, on_screen
+from tests.support.waiting import wait_for
 
 SECRET = 'a"$secret\\'
 
@@ -25,8 +27,8 @@ def machine(tmp_path: Path) -> SetupMachine:
     return SetupMachine(tmp_path / "a")
 
 
-def on_terminal(machine: SetupMachine, words: tuple[str, ...], *answers: tuple[str, str]) -> tuple[int, str]:
-    """Types each answer at its prompt, and returns the exit status and the screen."""
+def on_terminal(machine: SetupMachine, words: tuple[str, ...], *answers) -> tuple[int, str]:
+    """Types each answer, or its result for the screen so far, at its prompt. Returns the exit status and the screen."""
     ours, theirs = pty.openpty()
     command = [sys.executable, "-m", "keycluster", *words]
     streams = {"stdin": theirs, "stdout": theirs, "stderr": theirs}
@@ -38,13 +40,17 @@ def on_terminal(machine: SetupMachine, words: tuple[str, ...], *answers: tuple[s
                 while prompt.encode() not in shown[start:]:
                     assert select.select([ours], [], [], 30)[0], f"no prompt {prompt!r}"
                     shown += os.read(ours, 65_536)
-                os.write(ours, answer.encode())
+                os.write(ours, (answer(on_screen(shown)) if callable(answer) else answer).encode())
             process.wait(COMMAND_S_MAX)
         finally:
             process.kill()
             os.close(ours)
             os.close(theirs)
     return process.returncode, on_screen(shown)
+
+
+def second_share(screen: str) -> str:
+    return " ".join(SHARE.findall(screen)[1].split()[1::2]) + "\n"
 
 
 def test_a_region_is_created_on_a_terminal_and_joined_with_only_a_token(machine: SetupMachine, tmp_path: Path) -> None:
@@ -71,8 +77,17 @@ def test_a_region_is_created_on_a_terminal_and_joined_with_only_a_token(machine:
         )
         assert status == 1
         assert not machine.endpoints.exists()
-        answers = ("(create/join): ", "create\n"), ("for all nodes", "\n"), ("written down: ", "yes\n")
-        status, screen = on_terminal(machine, words, *answers)
+        status, screen = on_terminal(
+            machine,
+            words,
+            ("(create/join): ", "create\n"),
+            ("for all nodes", "\n"),
+            ("written down: ", "check\n"),
+            ("word 1: ", second_share(first_screen)),
+            ("WRONG", "check\n"),
+            ("word 1: ", second_share),
+            ("a correct copy of share 2", "yes\n"),
+        )
         assert (status, len(SHARE.findall(screen))) == (0, 5)
         assert "are void" in screen
         assert SECRET not in first_screen
@@ -85,7 +100,10 @@ def test_a_region_is_created_on_a_terminal_and_joined_with_only_a_token(machine:
         other.config.with_name("environment").write_text("NO_PROXY=example.net\nAWS_SESSION_TOKEN=expired\n")
         with machine.serving(variables):
             token = machine.token("room-b")
-            assert "names are never reused" in other.run(*other.join, "--node", "n", given=token, status=1)
+            answers = ("join token: ", token), ("names are never reused", "")
+            status, screen = on_terminal(other, (*other.join, "--node", "n"), *answers)
+            assert (status, token.strip() in screen) == (1, False)
+            assert "is the member at" in other.run(*other.join, "--host", machine.host, given=token, status=1)
             assert other.is_killed("/unfinished", *other.join, given=token)
             assert json.loads(other.run(*other.join, "--json", given=token))["IsNew"]
     first, second = load_config(machine.config), load_config(other.config)
@@ -127,3 +145,38 @@ def test_a_passphrase_is_typed_once_and_then_comes_from_a_pipe(machine: SetupMac
     machine.run(*machine.create, "--seal", "passphrase", given="correct horse battery\n")
     assert machine.config.with_name("passphrase").is_fifo()
     assert "not enrolled" not in machine.run("seal", "list", "--config", str(machine.config))
+
+
+def test_one_command_restores_a_region_with_its_settings(machine: SetupMachine, tmp_path: Path) -> None:
+    other = SetupMachine(tmp_path / "b")
+    with moto_server("kms") as store:
+        variables = CREDENTIALS | {"AWS_ENDPOINT_URL_S3": store}
+        machine.variables |= variables
+        other.variables |= variables
+        create = [word for word in machine.create if word != "--no-bucket"]
+        machine.run(*create, "--bucket", "s3://kms", "--proxy", "192.0.2.1")
+        text = machine.config.read_text()
+        machine.config.write_text(text.replace("strict = false", "strict = true").replace("days = 14", "days = 90"))
+        with machine.serving(variables):
+            wait_for(lambda: "recording the shared settings" in machine.directory.with_suffix(".log").read_text())
+            key = machine.run("key", "create").strip()
+            ciphertext = machine.run("data", "encrypt", "--key", key, given="kept")  # This waits for the archive.
+        shutil.copytree(machine.directory / "shares", other.directory / "shares")
+        shares = [f"--shares-file={path}" for path in sorted((other.directory / "shares").iterdir())[:3]]
+        assert "confirm-restore" in other.run("setup", *other.options, "--restore", "s3://kms", "--az", "a", *shares)
+        with other.serving(variables):
+            other.check_region()
+            assert other.run("data", "decrypt", given=ciphertext) == "kept"
+    lost, restored = load_config(machine.config), load_config(other.config)
+    assert (restored.archive.strict, restored.archive.keep_days) == (True, 90)
+    assert (restored.audit, restored.archive, restored.balancing) == (lost.audit, lost.archive, lost.balancing)
+
+
+def test_a_wrong_host_is_corrected_in_the_file(machine: SetupMachine, tmp_path: Path) -> None:
+    machine.run(*machine.create)
+    other, wrong = SetupMachine(tmp_path / "b"), SetupMachine(tmp_path / "c").host
+    with machine.serving():
+        other.run(*other.join, "--host", wrong, given=machine.token())
+        other.config.write_text(other.config.read_text().replace(wrong, other.host))
+        with other.serving():
+            assert wrong not in machine.run("status", "--json")

@@ -86,7 +86,7 @@ def test_an_env_file_applies_without_a_bucket_and_to_a_repetition(machine: Setup
 def test_stored_variables_are_kept_but_credentials_are_replaced_together(
     machine: SetupMachine, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checks, "check_startup", lambda *_, **__: [])
+    monkeypatch.setattr(checks, "check_with_seals", lambda *_, **__: [])
     stored = written(machine.config.with_name("environment"), "AWS_PROFILE=mine\nAWS_SESSION_TOKEN=old\n")
     for key in ("first", "second"):
         given = written(machine.directory / "given", f"AWS_ACCESS_KEY_ID={key}\nAWS_SECRET_ACCESS_KEY={key}\n")
@@ -106,7 +106,7 @@ def test_a_joining_node_keeps_the_regions_archive(
     preview = Namespace(region="r-1", node="n", az="a", role=role, settings=settings, variables=(), peer_addresses=())
     monkeypatch.setattr(plan, "_token", lambda _: object())
     monkeypatch.setattr(plan, "_preview", lambda *_: preview)
-    monkeypatch.setattr(checks, "check_startup", lambda *_, **__: [])
+    monkeypatch.setattr(checks, "check_with_seals", lambda *_, **__: [])
     monkeypatch.setattr("keycluster.cli.region.setup.steps.join_region", no_join)
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "unused")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.region.dev_region import COMMAND_S_MAX, DevRegion
-from tests.support.runbook.page import ROOT, blocks
+from tests.support.site.page import ROOT, blocks
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]

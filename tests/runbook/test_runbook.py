@@ -1,352 +1,336 @@
-"""docs/operate/runbook.md, followed to the letter. With `-s` it prints the commands and their output.
+"""The procedures in docs/operate/, exactly as printed. With `-s` it prints the commands and their output."""
 
-The tests share a region. Each but the last leaves it with three voters, and each can be run alone.
-"""
-
-import json
 import re
 import shutil
-from collections.abc import Iterator
 from datetime import UTC, datetime
 
 import pytest
 
 from keycluster.node.monitoring.snapshot import NO_RECORDS
-from tests.support.paths import SUPPORT
-from tests.support.runbook.machine import Machine, lacking
-from tests.support.runbook.page import blocks
-from tests.support.runbook.reader import AUDIT, TRAIL, Reader, node_of, section
-from tests.support.runbook.wheels import build_release
+from tests.support.integrations.minio import PASSWORD, USER
+from tests.support.site.packages import build_release
+from tests.support.site.page import PAGES, blocks
+from tests.support.site.site import ACCESS_KEY, CONFIG, HERE, TANG, Site, section, typed_shares
+from tests.support.site.slips import DISK_BY_HAND, ENVIRONMENT
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
-KEYS = 1_000
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 ACCOUNT = "123456789012"
-ARCHIVE = "/srv/archive"
+COMMANDS_MAX = 15
+READY = f"keycluster node ready --config {CONFIG} || true"
+CONFIRM = (
+    f"keycluster region confirm-restore --trail s3://kms --env-file {ENVIRONMENT} --replay --accept-unsigned --yes"
+)
 
 
-@pytest.fixture(scope="module")
-def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
-    if need := lacking():
-        pytest.skip(f"machines need {need}")
-    made = Reader(tmp_path_factory.mktemp("runbook"))
-    try:
-        made.install()
-        made.make_keys(KEYS)
-        yield made
-    finally:
-        made.end()
+def current_material(site: Site, key: str) -> str:
+    return re.findall(r'"CurrentKeyMaterialId": "(\w+)"', site.desk.run(f"keycluster key describe {key} --json"))[0]
 
 
-def asked(machine: Machine, path: str) -> str:
-    return machine.run(f"curl --silent http://127.0.0.1:7900{path}")
+def rotate(site: Site, key: str) -> None:
+    """Returns once the new material encrypts. Then the archive has every earlier write."""
+    before = current_material(site, key)
+    site.desk.run(f"keycluster key rotate {key}")
+    wait_for(lambda: current_material(site, key) != before)
 
 
-def has_ended(machine: Machine) -> bool:
-    return "inactive" in machine.run("systemctl is-active keycluster")
+def test_everyday_commands(site: Site) -> None:
+    """They share one site, because none of them leaves a fault."""
+    desk, authority = site.desk, site.desk.file("region.ca.pem")
+    assert "arn:" not in desk.run("keycluster key list --json --endpoints payments.json")
+    with section("monitoring", "Doctor") as step:
+        assert "advice: a, b, c: it can start only while its one seal" in step(desk)
+    with section("monitoring", "Check a configuration") as step:
+        assert "the bucket" not in step(site["a"])
+    with section("load-balancing", "The public address") as step:
+        assert "KeyArn" in step(desk)
+    with section("rotation", "Domain keys") as step:
+        step(desk)
+    before = authority.read_text()
+    with section("runbook", "Certificate") as step:
+        step(desk)
+        site.check_application()
+        step(desk)
+    assert authority.read_text() != before
+
+    desk.run("mv region.json lost.json")
+    with section("runbook", "Last operator key lost") as step:
+        step(site["a"])
+        site.fetch_endpoints(site["a"], "/etc/keycluster")
+        step(desk, LOST=site.access_key_id("lost.json"))
+    assert site.is_refused("lost.json")
+    site.check_application()
 
 
-def test_install(reader: Reader) -> None:
-    """The application can use the keys, and the other team sees none."""
-    reader.check_ciphertexts("billing.json")
-    assert "arn:" in reader.desk.run("keycluster key list --json")
-    assert "arn:" not in reader.desk.run("keycluster key list --json --endpoints payments.json")
+def test_restore(site: Site) -> None:
+    """The newest keys, material, revocations and settings survive the loss of all machines."""
+    desk = site.desk
+    site.on_nodes(
+        f"sed -i 's/strict = false/strict = true/; s/days = 14/days = 90/' {CONFIG}; systemctl restart keycluster"
+    )
+    key = desk.run("keycluster key create").strip()
+    desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
+    site.make_keys(20)
+    rotate(site, key)
+    desk.run(f"echo rotated | keycluster data encrypt --key {key} > rotated.b64")
+    commands = site.restore()
+    assert commands <= COMMANDS_MAX
+    assert f"These {commands} commands" in PAGES["restore"]
+    site.check_application()
+    assert desk.run("keycluster data decrypt --in rotated.b64") == "rotated\n"
+    assert site.is_refused("payments.json")
+    assert "s3://kms/archive (strict)" in desk.run("keycluster status")
+    site.on_nodes(f"grep 'keep_days = 90' {CONFIG}")
+    assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 2
 
 
-def test_nightly_backup(reader: Reader) -> None:
-    """The unit's user creates a backup that `status` reports, with an access key that can't use KMS keys."""
-    desk, machine = reader.desk, reader.rooms["c"]
-    with section("Back up every night") as step:
+def test_backups(site: Site) -> None:
+    """A backup under a new recovery key restores the region, and the trail supplies a later revocation."""
+    desk, machine = site.desk, site.add("h")
+    desk.run("for name in a b; do age-keygen -o $name.key; age-keygen -y $name.key > $name.pub; done")
+    desk.run("gpg --batch --passphrase '' --quick-generate-key c future-default; gpg --armor --export > c.asc")
+    with section("backups", "The recovery key") as step:
+        step(desk)
+        assert "share 1 of 3" in step(desk)
+    shares = typed_shares(desk.run("gpgconf --kill all; keycluster recovery-key create --replace"))
+    with section("backups", "Back up every night") as step:
         step(desk)
         assert "has the scope backup" in desk.run("keycluster key list --endpoints backup.json || true")
         shutil.move(desk.file("backup.json"), machine.file("backup.json"))
         shutil.copy(desk.file("region.ca.pem"), machine.file("."))
+        machine.run("userdel keycluster-backup; rm /lib/systemd/system/keycluster-backup.*")  # As without the package.
         step(machine)
         step(machine)
     [taken] = re.findall(r"as of (.*? UTC)", machine.run("keycluster backup verify /var/lib/keycluster-backup/*"))
     assert f"last verified backup: {taken}" in desk.run("keycluster status")
-
-
-def test_restore(reader: Reader) -> None:
-    """All machines are destroyed. Every ciphertext decrypts on new ones, and revocations stay in force."""
-    desk, hosts = reader.desk, {room: machine.host for room, machine in reader.rooms.items()}
-    key, withdrawn = desk.run("keycluster key create").strip(), reader.access_key_id("payments.json")
-    desk.run("cp region.json before.json")
-    with section("Back up") as step:
+    with section("backups", "Schedules and verification") as step:
+        desk.run('systemd-run --same-dir -E KEYCLUSTER_ENDPOINTS bash -c "$BLOCK"', {"BLOCK": step.left.pop()})
+    [name] = wait_for(lambda: re.findall(r"\S+\.kcbackup", site.aws("s3 ls --recursive s3://backups")))
+    with section("backups", "Buckets") as step:
+        assert "is whole" in step(desk, URL=f"s3://backups/{name}")
+    with section("backups", "Back up") as step:
         assert "is whole" in step(desk)
-    desk.run(f"keycluster access-key deactivate {withdrawn}; keycluster key disable {key}")
-    wait_for(lambda: key in reader.recorded("DisableKey") and withdrawn in reader.recorded("DeactivateAccessKey"))
-    wait_for(lambda: '"unsigned": []' in desk.run(f"keycluster audit verify {TRAIL} --json || true"))
-    reader.lose("abc")
+    desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
+    site.until_fit()  # It delivers the record.
 
-    first = reader.prepare("a", hosts["a"])
-    shutil.copy(desk.file("region.backup"), first.file("."))
-    first.run("install -m 600 -o keycluster region.backup /var/lib/keycluster/")
-    with section("Restore") as step:
-        step(first, reader.shares, SOURCE="/var/lib/keycluster/region.backup")
-        reader.fetch_endpoints(first)
-        assert reader.is_refused("before.json")
-        desk.run("keycluster access-key create --account 210987654321 --save other.json")
-        assert not reader.is_refused("other.json")
-        found = step(desk, TRAIL=TRAIL)
-        assert key in found
-        assert withdrawn in found
-        assert "work again" in step(desk, [("[y/N] ", "y")], TRAIL=TRAIL)
-    for room in "bc":
-        reader.join(room, hosts[room])
-    reader.check_ciphertexts("billing.json")
-    assert reader.is_refused("payments.json")
-    assert "Disabled" in desk.run(f"keycluster key describe {key}")
-    wait_for(lambda: '"RestoreRegion"' in reader.recorded("RestoreRegion"))
+    site.lose("abch")
+    shutil.copy(desk.file("region.backup"), site.add("a").file("."))
+    with section("restore", "From a backup") as step:
+        step(site["a"], [*shares, *ACCESS_KEY], BACKUP="region.backup")
+    site["a"].run(f"{CONFIRM} --endpoints region.json")
+    site.check_application()
+    assert site.is_refused("payments.json")
 
 
-def current_material(reader: Reader, key: str) -> str:
-    return re.findall(r'"CurrentKeyMaterialId": "(\w+)"', reader.desk.run(f"keycluster key describe {key} --json"))[0]
+def test_archive(site: Site) -> None:
+    """A node restarts during an outage of the store, and a second region uses a key whose deletion is scheduled."""
+    desk, key = site.desk, site.desk.run("keycluster key create").strip()
+    with section("backups", "Check the archive") as step:
+        assert "restorable from" in step(desk, ARCHIVE="s3://kms")
+    assert "rehearsed" in desk.run(
+        "keycluster backup verify s3://kms --env-file bucket.env --decrypt", typed=site.shares
+    )
 
-
-def rotate(reader: Reader, key: str) -> None:
-    """Returns once the new material encrypts. Then the archive has every earlier write."""
-    before = current_material(reader, key)
-    reader.desk.run(f"keycluster key rotate {key}")
-    wait_for(lambda: current_material(reader, key) != before)
-
-
-def enable_archive(reader: Reader, key: str) -> None:
-    [setting] = blocks("toml")["The archive"]
-    reader.rooms["a"].run(f"install -d -m 700 -o keycluster {ARCHIVE}")
-    reader.reconfigure(AUDIT + setting.replace("s3://backups/archive", ARCHIVE))
-    wait_for(lambda: "is whole" in reader.desk.run(f"keycluster backup verify {ARCHIVE} || true"))
-    reader.make_keys(20)
-    rotate(reader, key)
-    with section("Check the archive") as step:
-        assert "restorable from" in step(reader.desk, ARCHIVE=ARCHIVE)
-    assert "rehearsed" in reader.desk.run(f"keycluster backup verify {ARCHIVE} --decrypt", typed=reader.shares)
-
-
-def release_during_outage(reader: Reader, key: str) -> None:
-    """Leaves `released.b64`, a ciphertext under the released material."""
-    desk, before = reader.desk, current_material(reader, key)
-    desk.run(f"chmod 0 {ARCHIVE}; keycluster key rotate {key}")
-    wait_for(lambda: f"can't archive to {ARCHIVE}: Permission denied" in desk.run("keycluster status || true"))
-    reader.make_keys(20)
-    reader.check_ciphertexts("billing.json")
-    assert current_material(reader, key) == before
-    with section("If the store is unreachable") as step:
+    material = current_material(site, key)
+    site["s3"].run("systemctl stop minio")
+    desk.run(f"keycluster key rotate {key}")
+    site["b"].run("systemctl restart keycluster")
+    wait_for(lambda: "can't archive to s3://kms/archive" in desk.run("keycluster status"))
+    site.check_application()
+    assert current_material(site, key) == material
+    with section("backups", "If the store is unreachable") as step:
         step(desk)
-    wait_for(lambda: current_material(reader, key) != before)
-    desk.run(f"echo released | keycluster data encrypt --key {key} > released.b64; chmod 700 {ARCHIVE}")
+    wait_for(lambda: current_material(site, key) != material)
+    site["s3"].run("systemctl start minio")
 
-
-def recover_deleted_key(reader: Reader, key: str) -> None:
-    desk, account = reader.desk, "555555555555"
-    desk.run(f"keycluster access-key create --account {account} --save victim.json")
-    victim = "export KEYCLUSTER_ENDPOINTS=victim.json\n"
-    deleted = desk.run(victim + "keycluster key create").strip()
-    desk.run(victim + f"echo data key | keycluster data encrypt --key {deleted} > deleted.b64")
-    desk.run(victim + f"keycluster key schedule-deletion {deleted} --days 7")
+    second = site.add("d")
+    second.file("kept.b64").write_text(desk.run(f"echo kept | keycluster data encrypt --key {key}"))
     before = datetime.now(UTC).replace(tzinfo=None).isoformat()
-    assert "KMSInvalidStateException" in desk.run(victim + "keycluster data decrypt --in deleted.b64 || true")
-    replacement = desk.run(victim + "keycluster key create").strip()
-    rotate(reader, key)
-
-    # A running region adds to its archive and its trail, so it pauses while they are compared.
-    originals = list(reader.rooms.values())
-    for machine in originals:
-        machine.run("systemctl stop keycluster")
-    fingerprint = f"find {ARCHIVE} {TRAIL} -type f -exec sha256sum {{}} + -o -print | sort"
-    untouched = desk.run(fingerprint)
-    second = reader.prepare("r", settings=AUDIT.replace(TRAIL, "/var/lib/keycluster/trail"))
-    with section("Recover a deleted key") as step:
-        assert replacement in step(second, reader.shares, ARCHIVE=ARCHIVE, BEFORE=before, KEY_ACCOUNT=account)
-    shutil.copy(desk.file("deleted.b64"), second.file("."))
-    there = "export KEYCLUSTER_ENDPOINTS=/etc/keycluster/region.json\n"
-    second.run(there + f"keycluster key cancel-deletion {deleted}; keycluster key enable {deleted}")
-    recovered = second.run(there + "keycluster data decrypt --in deleted.b64")
-    assert recovered == "data key\n"
-    old_key = json.loads(desk.file("victim.json").read_text())
-    old_key["regions"] = json.loads(second.file("/etc/keycluster/region.json").read_text())["regions"]
-    desk.file("stolen.json").write_text(json.dumps(old_key))
-    desk.file("stolen.json").chmod(0o600)
-    assert reader.is_refused("stolen.json")
-    second.run("systemctl stop keycluster")
-    reader.lose("r")
-    assert desk.run(fingerprint) == untouched
-
-    for machine in originals:
-        machine.run("systemctl start --no-block keycluster")
-    for machine in originals:
-        reader.until_serves(machine)
-    desk.run(victim + f'printf %s "$DATA" | keycluster data encrypt --key {replacement} > new.b64', {"DATA": recovered})
+    desk.run(f"keycluster key schedule-deletion {key} --days 7 < /dev/null")
+    later = desk.run("keycluster key create").strip()
+    wait_for(lambda: "not backed up: 0 keys" in desk.run("keycluster status"))
+    shutil.copy(desk.file("bucket.env"), second.file("."))
+    with section("restore", "Restore beside a running region") as step:
+        shown = step(second, site.shares, BEFORE=before, KEY_ACCOUNT=ACCOUNT)
+    assert all(text in shown for text in (later, "aws.proxies", "public address", "systemctl enable --now keycluster"))
+    assert second.run("keycluster data decrypt --in kept.b64 --endpoints /etc/keycluster/region.json") == "kept\n"
+    assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 1
 
 
-@pytest.mark.timeout(1_200)
-def test_archive(reader: Reader) -> None:
-    """No backup has the newest keys and material, yet every ciphertext decrypts after all machines are destroyed."""
-    desk, hosts = reader.desk, {room: machine.host for room, machine in reader.rooms.items()}
-    key = desk.run("keycluster key create").strip()
-    enable_archive(reader, key)
-    release_during_outage(reader, key)
-    recover_deleted_key(reader, key)
-
-    desk.run(f"keycluster access-key create --account {ACCOUNT} --save revoked.json")
-    desk.run(f"keycluster access-key deactivate {reader.access_key_id('revoked.json')}")
-    reader.make_keys(20)
-    rotate(reader, key)
-    desk.run(f"echo rotated | keycluster data encrypt --key {key} > rotated.b64")
-    wait_for(lambda: '"unsigned": []' in desk.run(f"keycluster audit verify {TRAIL} --json || true"))
-    reader.lose("abc")
-
-    first = reader.prepare("a", hosts["a"])
-    with section("Restore") as step:
-        assert "no writes after" in step(first, reader.shares, SOURCE=ARCHIVE)
-        reader.fetch_endpoints(first)
-        assert reader.is_refused("billing.json")
-        assert "revokes" not in step(desk, TRAIL=TRAIL)
-        assert "work again" in step(desk, [("[y/N] ", "y")], TRAIL=TRAIL)
-    for room in "bc":
-        reader.join(room, hosts[room])
-    reader.check_ciphertexts("billing.json")
-    for name in ("released", "rotated"):
-        assert desk.run(f"keycluster data decrypt --in {name}.b64") == f"{name}\n"
-    assert desk.run("keycluster data decrypt --in new.b64 --endpoints victim.json") == "data key\n"
-    assert reader.is_refused("revoked.json")
-    rotate(reader, key)
-    assert desk.run(f"keycluster backup verify {ARCHIVE}").count("is whole") == 2
-
-    reader.reconfigure(AUDIT)
-    desk.run("keycluster region archive stop")
-    rotate(reader, key)
+def test_bucket_credentials(site: Site) -> None:
+    """Running nodes take new ones, also for searches, and so does a node that has started without any."""
+    search, pid = "keycluster audit query --operation CreateUser", "systemctl show --property=MainPID keycluster"
+    assert "billing" in site.desk.run(f"{search} --json")
+    site["c"].run(f"sed -i /ACCESS_KEY/d {ENVIRONMENT}; systemctl restart keycluster")
+    assert "needs AWS_ACCESS_KEY_ID" in site.doctor()["trail"]
+    before, new = [machine.run(pid) for machine in site.nodes], [("id: ", USER), ("key: ", "new/secret+$#1")]
+    unit = site["s3"].file("/etc/systemd/system/minio.service")
+    unit.write_text(unit.read_text().replace(PASSWORD, new[1][1]))
+    site["s3"].run("systemctl daemon-reload; systemctl restart minio")
+    wait_for(lambda: "SignatureDoesNotMatch" in site.doctor().get("backups", ""))
+    with section("runbook", "Change the bucket's credentials") as step:
+        step(site["a"], new)
+        for host in "bc":
+            step.again(site[host], new)
+        step(site.desk)
+    assert "billing" in site.desk.run(f"{search} --json")
+    assert [machine.run(pid) for machine in site.nodes] == before
 
 
-def test_upgrade(reader: Reader) -> None:
-    """Each node runs the new package. tests/region/test_upgrade.py covers different releases, under load."""
-    build_release(reader.wheels, ".post1")
-    for machine in reader.rooms.values():
-        with section("Upgrade a region") as step:
-            step(machine)
-            assert re.search(rf"{node_of(machine)} .*\d +serves", step(reader.desk))
-        assert '.post1"' in asked(machine, "/metrics")
-    reader.check_ciphertexts()
+def test_majority_lost_and_an_absent_mount(site: Site) -> None:
+    """The survivor has the newest keys. It then archives to a mount, which needs no sharing as it is alone."""
+    desk, machine = site.desk, site["a"]
+    site.make_keys(20)
+    site.lose("bc")
+    with section("runbook", "Majority lost") as step:
+        shown = step(machine, [("Type yes: ", "yes")])
+    assert "known missing  nothing" in shown
+    assert "node run" not in shown
+    site.check_application()
+
+    mount = "mount -t tmpfs nas /nas; install -d -o keycluster /nas/archive"
+    machine.run(f"install -d -o keycluster /nas; {mount}; sed -i 's|s3://kms/archive|/nas/archive|' {CONFIG}")
+    machine.run("keycluster setup", typed=[("Add them? (yes/no)", "yes")])
+    machine.run("echo 'nas /nas broken nofail 0 0' >> /etc/fstab")
+    site.cold_start()
+    wait_for(lambda: "/nas isn't mounted" in desk.run("keycluster status || true"))
+    site.make_keys(1)
+    assert machine.run("ls /nas") == ""
+    machine.run(mount)
+    wait_for(lambda: "not backed up: 0 keys" in desk.run("keycluster status"))
 
 
-def test_disk_full(reader: Reader) -> None:
-    machine = reader.rooms["b"]
-    used_mib = shutil.disk_usage(machine.file("/var/lib")).used >> 20
-    machine.run(f"mount -o remount,size={used_mib + 32}M /var/lib")
+def test_upgrade(site: Site, packages, tmp_path) -> None:
+    """With the package, and with wheels. tests/region/test_upgrade.py covers different releases, under load."""
+    desk, packaged, other = site.desk, site["a"], site.add("d", is_empty=True)
+    shutil.copytree(packages[0], other.file("wheels"))
+    with section("install", "Without the package") as step:
+        step(other)
+        step(other)
+    site.join(other, "room-d")
+    build_release(tmp_path, ".post1")
+    shutil.copy(next(tmp_path.glob("*.whl")), other.file("wheels"))
+    packaged.run("dpkg --install keycluster_*.deb")
+    assert "from a new package is installed" in site.doctor()["upgrade"]
+    assert "(restart due)" in desk.run("keycluster status")
+
+    library, pid = "/usr/lib/*/libssl.so.3", "systemctl show --property=MainPID keycluster"
+    before = packaged.run(pid)
+    shown = packaged.run(f"cp {library} new; mv new {library}; needrestart -r a -l < /dev/null | cat")
+    assert re.search(r"(?s)deferred:.*keycluster\.service", shown)
+    assert packaged.run(pid) == before
+
+    with section("upgrade", "Upgrade a region") as step:
+        step(packaged)
+        step(other)
+        shown = step(desk)
+    assert re.search(r" d .* serves .*\.post1\n", shown)
+    assert "restart due" not in shown
+    assert "different releases" in site.doctor()["upgrade"]
+    site.check_application()
+
+
+def test_disk_full_and_clock_off(site: Site) -> None:
+    machine = site["b"]
+    machine.run(DISK_BY_HAND)
+    used_mib = shutil.disk_usage(machine.file("/var/lib/keycluster")).used >> 20
+    machine.run(f"mount -o remount,size={used_mib + 32}M /var/lib/keycluster")
 
     def is_noticed() -> bool:
-        reader.check_ciphertexts()  # A node checks its disk when it has calls to record. The other nodes serve them.
-        return NO_RECORDS in asked(machine, "/ready")
+        site.check_application()  # A node checks its disk when it has calls to record. The other nodes serve them.
+        return NO_RECORDS in machine.run(READY)
 
     wait_for(is_noticed)
-    with section("Disk full") as step:
+    with section("runbook", "Disk full") as step:
         assert NO_RECORDS in step(machine)
-        machine.run("mount -o remount,size=4G /var/lib")
+        machine.run("mount -o remount,size=8G /var/lib/keycluster")
+        site.until_serves("b")
         step(machine)
-    reader.until_serves(machine)
 
-
-def test_clock_off(reader: Reader) -> None:
-    machine = reader.rooms["c"]
-    [packages] = machine.file("/opt/keycluster/lib").glob("*/site-packages")
-    shutil.copy(SUPPORT / "runbook/wrong_clock.py", packages)
-    machine.run("cd /opt/keycluster/lib/*/site-packages; chmod 644 wrong_clock.py; echo import wrong_clock > clock.pth")
+    shutil.copy(HERE / "chronyc", machine.file("/usr/local/bin"))
+    shutil.copy(HERE / "wrong_clock.py", machine.file("."))
+    modules = "/usr/lib/keycluster/current/lib/*/site-packages"
+    machine.run(f"cd {modules}; install ~/wrong_clock.py .; echo import wrong_clock > clock.pth")
     machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
-    wait_for(lambda: "clock is off" in str(reader.status()[node_of(machine)]["warnings"]))
-    with section("Clock off") as step:
-        assert re.search(r"clock is off by \+1\d\d s .* is not serving", step(reader.desk))
+    wait_for(lambda: "clock is off" in str(site.status()["b"]["warnings"]))
+    with section("runbook", "Clock off") as step:
+        assert re.search(r"clock is off by \+1\d\d s .* is not serving", step(site.desk))
         step(machine)
-        reader.until_serves(machine)
-        step(reader.desk)
+        site.until_serves("b")
+        step(site.desk)
 
 
-def test_seal_changed(reader: Reader) -> None:
-    """The node serves without its old key files."""
-    machine, passphrase = reader.rooms["c"], "correct horse battery staple"
-    with section("Change a seal") as step:
-        step(machine)
-        reader.until_serves(machine)
+def test_seals(site: Site) -> None:
+    """Seals are added and changed. Without Tang the nodes are called sealed, and a data directory is restored."""
+    machine, passphrase = site["c"], "correct horse battery staple"
+    with section("seals", "Tang") as step:
+        step(site["b"])
+    site["b"].file("/etc/keycluster/add.toml").write_text(
+        blocks("toml", PAGES["seals"])["Tang"][0].replace('"tang"', '"spare"')
+    )
+    site["b"].run(
+        f"chmod 644 /etc/keycluster/add.toml; keycluster seal change --config {CONFIG} --add /etc/keycluster/add.toml"
+    )
+    with section("seals", "Change a seal") as step:
+        step(machine, OLD="/etc/keycluster/tang-tang.example.net.jwe")
         step(machine, [("New passphrase: ", passphrase), ("Once more: ", passphrase)])
         machine.run("rm /etc/keycluster/*.key")
         step(machine, [("Passphrase: ", passphrase)])
-    reader.until_serves(machine)
+    site.until_serves("c")
+
+    site.make_keys(20)
+    site["kms"].run("systemctl disable tangd.socket; rm /var/lib/tang/*.jwk")
+    site.cold_start()
+    wait_for(lambda: "a, b, c are sealed" in site.desk.run("keycluster status || true"))
+    shown = site.desk.run("! keycluster doctor")
+    assert "a, b, c are sealed" in shown
+    assert "Start the" not in shown
+    assert "sealed" in site["a"].run(READY)
+
+    site["kms"].run("systemctl start tangd.socket")
+    site.lose("bc")
+    with section("seals", "When a seal is lost") as step:
+        step(site["a"], site.shares, AZ="room-a", SEAL=TANG)
+    site["a"].run(f"{CONFIRM} --endpoints region.json")
+    site.check_application()
 
 
-def test_replace_a_machine(reader: Reader) -> None:
-    old = reader.rooms["c"]
-    reader.join("c")
-    with section("Replace a machine") as step:
-        step(reader.desk, NODE=node_of(old))
-    wait_for(lambda: has_ended(old))
-    assert set(reader.status()) == set(map(node_of, reader.rooms.values()))
+def test_replace_a_machine(site: Site) -> None:
+    machine = site.add("d")
+    machine.file("token").write_text(site.desk.run("keycluster node create-token --az room-c --json"))
+    shown = machine.run(f"! keycluster setup --token-file token --seal {TANG} --host c.example.net", typed=ACCESS_KEY)
+    assert "is the member at c.example.net" in shown
+    site.join(machine, "room-c")
+    with section("runbook", "Replace a machine") as step:
+        assert "the bucket's access key" in step(site.desk, NODE="c")
+    wait_for(lambda: site["c"].run("systemctl is-active keycluster || true") == "failed\n")
+    assert set(site.status()) == set("abd")
+    wait_for(lambda: "d: none of" in site.desk.run("keycluster status"))
+    site.update_proxy()
+    site.until_fit()
 
 
-def test_majority_lost(reader: Reader) -> None:
-    """Keys that were acknowledged just before the loss survive."""
-    reader.make_keys(20)
-    reader.lose("bc")
-    with section("Majority lost") as step:
-        assert "known missing  nothing" in step(reader.rooms["a"], [("Type yes: ", "yes")])
-    reader.check_ciphertexts()
-    for room in "bc":
-        reader.join(room)
-
-
-def test_certificate(reader: Reader) -> None:
-    """Clients work with the old certificate and with the new one."""
-    authority = reader.desk.file("region.ca.pem")
-    before = authority.read_text()
-    with section("Certificate") as step:
-        step(reader.desk)
-        reader.check_ciphertexts()
-        step(reader.desk)
-    assert authority.read_text() != before
-    reader.check_ciphertexts()
-
-
-def test_last_operator_key_lost(reader: Reader) -> None:
-    machine = reader.rooms["a"]
-    reader.desk.run("mv region.json lost.json")
-    with section("Last operator key lost") as step:
-        step(machine)
-        reader.fetch_endpoints(machine)
-        step(reader.desk, LOST=reader.access_key_id("lost.json"))
-    assert reader.is_refused("lost.json")
-    reader.check_ciphertexts()
-
-
-def test_key_compromised(reader: Reader) -> None:
+def test_key_compromised(site: Site) -> None:
     """A machine is stolen, with its seal and both kinds of access keys."""
-    desk, stolen = reader.desk, node_of(reader.rooms["b"])
+    desk, stolen = site.desk, "b"
     desk.run(f"keycluster access-key create --account {ACCOUNT} --save applications.json")
     desk.run("cp region.json operators.json")
-    operators, applications = map(reader.access_key_id, ("operators.json", "applications.json"))
+    operators, applications = map(site.access_key_id, ("operators.json", "applications.json"))
     key = desk.run("keycluster key create").strip()
-    reader.lose("b")
-    with section("A machine, or a copy of its disk") as step:
+    site.lose("b")
+    with section("runbook", "A machine, or a copy of its disk") as step:
         shown = step(desk, NODE=stolen)
         assert shown.index(operators) < shown.index(applications)
         [fingerprint] = re.findall(r"with the fingerprint (\w+)", shown)
-        assert fingerprint in step(reader.rooms["a"])
-        with section("An operator's access key") as inner:
+        assert fingerprint in step(site["a"])
+        with section("runbook", "An operator's access key") as inner:
             inner(desk, STOLEN=operators, ACCOUNT=ACCOUNT)
             inner(desk)
-        with section("An application's access key") as inner:
+        with section("runbook", "An application's access key") as inner:
             inner(desk, STOLEN=applications, ACCOUNT=ACCOUNT)
         step(desk, KEY=key)
-    reader.join("b")
-    assert reader.is_refused("operators.json")
-    assert reader.is_refused("applications.json")
-    reader.check_ciphertexts("new.json")
-
-
-def test_all_seals_lost(reader: Reader) -> None:
-    """Keys that are in no backup survive."""
-    reader.make_keys(20)
-    machine = reader.rooms["a"]
-    reader.lose("bc")
-    machine.run("systemctl stop keycluster; rm /etc/keycluster/seal.key")
-    with section("When a seal is lost") as step:
-        step(machine, reader.shares)
-    reader.fetch_endpoints(machine)
-    reader.check_ciphertexts()
+    site.join(site.add("b"), "room-b")
+    site.update_proxy()
+    assert site.is_refused("operators.json")
+    assert site.is_refused("applications.json")
+    site.check_application("new.json")

@@ -19,6 +19,7 @@ from keycluster.cluster.schema.multi_region.records import note_resumed
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.restore import ConfirmRestore, RestoreRegion
 from keycluster.cluster.schema.region.rotation import change_rotation
+from keycluster.cluster.schema.region.settings import RecordSettings
 from keycluster.cluster.state_machine.audit.spools import note_confirmed_restore
 from keycluster.cluster.state_machine.iam.issuers import drop_discovered_keys
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
@@ -83,6 +84,10 @@ def confirm_restore(transition: Transition, body: ConfirmRestore) -> admin.Confi
     return admin.ConfirmRestoreResponse()
 
 
+def record_settings(transition: Transition, body: RecordSettings) -> None:
+    store(transition.state, Table.SETTINGS, ONLY_ROW, body.record)
+
+
 def _end_all_sessions(transition: Transition) -> None:
     while ends := transition.state.scan(Table.SESSION_ENDS, limit=SCAN_ROWS):
         for row, _ in ends:
@@ -115,4 +120,8 @@ def _disconnect_key_stores(state: StateWriter) -> None:
         after = rows[-1][0]
 
 
-HANDLERS: Final[Handlers] = {ConfirmRestore: confirm_restore, RestoreRegion: restore_region}
+HANDLERS: Final[Handlers] = {
+    ConfirmRestore: confirm_restore,
+    RestoreRegion: restore_region,
+    RecordSettings: record_settings,
+}

@@ -10,6 +10,7 @@ import trio
 
 from keycluster.cli.backup.destinations import SUFFIX
 from keycluster.cli.common.output import CommandFailed, reason, when
+from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, CREDENTIALS_HINT
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed, ObjectStoreUnfit
 from keycluster.cluster.store.errors import DiskFull, StoreError
 from keycluster.cluster.types import SECOND
@@ -33,13 +34,16 @@ def timelines_at(place: Path | Bucket, environment: Environment) -> list[Timelin
     elif place.prefix.endswith(SUFFIX):
         return []
     try:
-        return trio.run(find_timelines, open_archive(place, environment))
+        found = trio.run(find_timelines, open_archive(place, environment))
+        if not found and isinstance(place, Bucket):
+            found = trio.run(find_timelines, open_archive(place.below(ARCHIVE_PREFIX), environment))
     except ObjectStoreUnfit as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(str(error), hint=CREDENTIALS_HINT) from None
     except ObjectStoreFailed as error:
         if isinstance(place, Bucket) and place.prefix and str(error) in DENIED:
             return []  # It may be a backup under another name, which can be read without the permission to list.
         raise CommandFailed(f"{place} can't be listed: {error}") from None
+    return found
 
 
 @contextmanager

@@ -35,7 +35,7 @@ class ArchiveRestore:
         timelines: Sequence[Timeline],
         options: argparse.Namespace,
         *,
-        region: str,
+        region: str | None,
         folder: Path,
         environment: Environment,
     ) -> None:
@@ -176,9 +176,9 @@ def warn(text: str) -> None:
     print(f"warning: {printable(text)}", file=sys.stderr)
 
 
-def _only_timeline(timelines: Sequence[Timeline], region: str) -> Timeline:
+def _only_timeline(timelines: Sequence[Timeline], region: str | None) -> Timeline:
     """Never chooses among a region's timelines: the newest may be a rehearsal's, and the oldest long superseded."""
-    own = [timeline for timeline in timelines if _region_of(timeline) in (None, region)]
+    own = [timeline for timeline in timelines if region is None or _region_of(timeline) in (None, region)]
     if not own:
         found = ", ".join(sorted({_region_of(timeline) or "" for timeline in timelines}))
         raise CommandFailed(
@@ -191,8 +191,9 @@ def _only_timeline(timelines: Sequence[Timeline], region: str) -> Timeline:
         with reading(timeline):
             print(f"timeline: {printable(str(timeline))}  {trio.run(_activity, timeline)}", file=sys.stderr)
     raise CommandFailed(
-        f"the archive has {len(own)} timelines of region {region}: each restore, recovery and rehearsal begins one",
-        hint="name the lost region's timeline as BACKUP; `keycluster backup verify` shows when each one ends",
+        f"the archive has {len(own)} timelines{f' of region {region}' if region else ''}: each restore, recovery and "
+        "rehearsal begins one",
+        hint="restore the lost region's timeline instead; `keycluster backup verify` shows when each one ends",
     )
 
 

@@ -3,39 +3,33 @@
 import argparse
 import hashlib
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Mapping
 from copy import copy
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.common.arguments import duration_seconds, moment_of, positive, real_number, whole_number
+from keycluster.cli.backup.sources import BUCKET_SCHEME, add_archive_options, parse_source, read_backup
+from keycluster.cli.common.arguments import duration_seconds, positive, real_number
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
-from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
+from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
-from keycluster.cli.common.trail_files import parse_place
+from keycluster.cli.common.trail_files import add_bucket_options, parse_place
 from keycluster.cluster import features
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.environment import Bucket, Environment
-    from keycluster.node.archive.plan import Until
+    from keycluster.cluster.environment import Bucket
     from keycluster.node.backup.file import BackupFile
-    from keycluster.node.backup.format import BackupHead, OpenedBackup
-    from keycluster.node.config import NodeConfig
-    from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
-
-    Source = tuple[str, Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]]
-    """The id of the recovery key that a restore needs, and a function that opens the state with that key."""
+    from keycluster.node.backup.format import BackupHead
+    from keycluster.node.identity.recovery_key import RecoveryKey
 
 COPY_S: Final = 300.0
 """The timeout for a node to copy its state."""
 SECOND_NS: Final = 10**9
 VERIFY: Final = "verify"
-BUCKET_SCHEME: Final = "s3://"
 HOURS_MAX: Final = 24 * 366
 REFUSED: Final = "ConflictException"
 """The error code if the region already has a recovery key."""
@@ -76,7 +70,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="DIGITS",
         help=f"the 12-digit account whose root user owns that access key (default: {DEFAULT_ACCOUNT})",
     )
-    _add_archive_options(restore)
+    add_archive_options(restore)
+    add_bucket_options(restore)
     add_asking_options(restore)
     restore.add_argument("--json", action="store_true", help="print JSON")
     restore.set_defaults(run=_restore)
@@ -93,34 +88,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="replace the current recovery key; existing backups still need the old shares",
     )
-
-
-def _add_archive_options(restore: argparse.ArgumentParser) -> None:
-    group = restore.add_argument_group("archives")
-    group.add_argument(
-        "--until",
-        type=_until,
-        metavar="POINT",
-        help="stop at a log index, or at a time such as 2026-12-20T04:00 (UTC) or 2h (ago); default: the archive's end",
-    )
-    group.add_argument(
-        "--lose-later-keys", action="store_true", help="with --until: accept that later keys and material are left out"
-    )
-    group.add_argument(
-        "--partial", action="store_true", help="if objects are missing or damaged, restore the last point before them"
-    )
-    group.add_argument(
-        "--trust-log", action="store_true", help="restore the log's writes even if the last state digests don't match"
-    )
-
-
-def _until(text: str) -> "Until":
-    from keycluster.cluster.types import ClusterTime, LogIndex
-    from keycluster.node.archive.plan import Until
-
-    if text.isascii() and text.isdigit():
-        return Until(index=LogIndex(whole_number(text)))
-    return Until(time=ClusterTime(round(moment_of(text).timestamp() * 10**6) * 1_000))
 
 
 def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -168,6 +135,8 @@ def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]")
         help="report the backup to the region, for `status` and alerts; needed only if it was written to a pipe",
     )
     add_asking_options(verify)
+    add_bucket_options(create)
+    add_bucket_options(verify)
     # In 0.3.0 both are one command, which takes all flags in any position: `backup --open verify FILE`.
     create.add_argument("--open", action="store_true", help=argparse.SUPPRESS)
     for parser, other in ((create, verify), (verify, create)):
@@ -201,7 +170,7 @@ def _write(name: str, options: argparse.Namespace, output: Output) -> None:
     path = Path(name)
     with_client(options, lambda client: _fetch(client, path, options, output))
     if path.is_file():  # A pipe or a device can't be read back.
-        head = _read(path, name).head
+        head = read_backup(path, name).head
         _record_or_warn(head, options)
         _report(head, name, output, f"backup of region {head.region}: {name}")
 
@@ -218,7 +187,7 @@ def _keep(options: argparse.Namespace, output: Output) -> None:
 
     def make(path: Path) -> None:
         with_client(options, lambda client: _fetch(client, path, options, output))
-        _read(path, str(path))
+        read_backup(path, str(path))
 
     region = read_region(endpoints_file(options), options.region).region
     keep_backups(
@@ -306,10 +275,10 @@ def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
         _protect_secrets()
     from keycluster.cli.backup.destinations import local_copy
 
-    if _verify_archive(_address(name), options, output):
+    if _verify_archive(parse_source(name), options, output):
         return
-    with local_copy(_address(name), output) as path:
-        file = _read(path, name)
+    with local_copy(parse_source(name), output) as path:
+        file = read_backup(path, name)
         if options.open:
             _open_all(file, name, options)
     if options.record:
@@ -349,27 +318,6 @@ def _open_all(file: "BackupFile", name: str, options: argparse.Namespace) -> Non
         raise CommandFailed(f"{name}: {refusal}") from None
 
 
-def _address(name: str) -> "Path | Bucket":
-    if not name.startswith(BUCKET_SCHEME):
-        return Path(name)
-    try:
-        return parse_place(name)
-    except argparse.ArgumentTypeError:
-        raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
-
-
-def _read(path: Path, name: str) -> "BackupFile":
-    """Reads and verifies a backup file. `name` is its name in error messages."""
-    from keycluster.node.backup.file import BackupFile
-    from keycluster.node.backup.format import BackupRefused
-    from keycluster.node.system.environment import RealDisk
-
-    try:
-        return BackupFile.read(path, RealDisk())
-    except BackupRefused as refusal:
-        raise CommandFailed(f"{name}: {refusal}") from None
-
-
 def _report(head: "BackupHead", name: str, output: Output, first: str) -> None:
     taken = head.taken / SECOND_NS
     lines = [first, f"as of {when(taken)}; it opens with the shares of recovery key {head.recovery_key}"]
@@ -396,106 +344,14 @@ def _hours(text: str) -> timedelta:
     return timedelta(hours=hours)
 
 
-# Restoring.
-
-
 def _restore(options: argparse.Namespace, output: Output) -> None:
     hardened()
-    from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
-    from keycluster.cli.backup.archive_restore import ArchiveRestore
-    from keycluster.cli.backup.destinations import local_copy
+    from keycluster.cli.backup.restore import restore
 
-    config, environment = config_and_environment(options)
-    place = _address(options.backup)
-    if timelines := timelines_at(place, environment):
-        with scratch_directory() as folder:
-            archive = ArchiveRestore(timelines, options, region=config.region, folder=folder, environment=environment)
-            _check_region(archive.plan.snapshot.head, config)
-            _restore_from(
-                (archive.plan.snapshot.head.recovery_key, archive.opened), config, environment, options, output
-            )
-        return
-    if options.until is not None or options.partial or options.lose_later_keys or options.trust_log:
-        raise CommandFailed(
-            f"{place} is no archive: --until, --lose-later-keys, --partial and --trust-log need one", status=2
-        )
-    with local_copy(place, output) as path:
-        _restore_from(_source(path, options.backup, config, environment), config, environment, options, output)
+    restore(options, output)
 
 
-def _restore_from(
-    source: "Source", config: "NodeConfig", environment: "Environment", options: argparse.Namespace, output: Output
-) -> None:
-    from keycluster.cli.common.bootstrap import begin_region
-    from keycluster.cli.common.recovery_shares import ask_for_recovery_key
-    from keycluster.cluster.types import AccountId
-    from keycluster.node.identity.access_keys import AccessKeySecret
-    from keycluster.node.membership.restoring import RestoredRegion, restore_region
-
-    recovery_key, opened = source
-    restored: list[RestoredRegion] = []
-
-    def make(access_key: AccessKeySecret) -> RestoredRegion:
-        with opened(ask_for_recovery_key(options.shares_file, recovery_key)) as backup:
-            restored.append(
-                restore_region(
-                    config, backup, account=AccountId(options.account), access_key=access_key, environment=environment
-                )
-            )
-        return restored[0]
-
-    begin_region(config, make, account=options.account, endpoints=options.endpoints, environment=environment)
-    result: dict[str, Any] = {"Region": config.region, "Node": config.node, "Endpoints": str(options.endpoints)}
-    lines = [f"region {config.region} is restored; its first node is {config.node}"]
-    for region in restored:
-        change, digest = region.last_change / SECOND_NS, region.last_digest / SECOND_NS or None
-        result |= {"LastChange": change, "LastIndex": region.last_index, "LastDigest": digest}
-        lines.append(f"it contains no writes after {when(change)}")
-        if digest is not None:
-            lines.append(f"its newest audit digest ended at {when(digest)}")
-    lines += [
-        f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
-        f"start the node: keycluster node run --config {options.config}",
-        "all other access keys are rejected until you run `keycluster region confirm-restore`: "
-        "see docs/operate/backups.md",
-    ]
-    output.result(result, lines=lines)
-
-
-def _source(path: Path, name: str, config: "NodeConfig", environment: "Environment") -> "Source":
-    """Prepares the restore of a backup file or a node's data directory.
-
-    Raises CommandFailed if the source can't be restored, so that this is known before the share holders are called in.
-    """
-    from keycluster.cluster.schema.region.backups import recovery_key_id
-    from keycluster.cluster.store.errors import StoreError
-    from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
-    from keycluster.node.backup.format import BackupRefused
-
-    disk, entropy = environment.disk, environment.entropy
-    if path.is_dir():
-        try:
-            record = read_recovery_key(path, disk)
-        except (BackupRefused, StoreError) as refusal:
-            raise CommandFailed(f"{path}: {refusal}") from None
-        return recovery_key_id(record.public_key), lambda key: opened_folder(
-            path, key, region=config.region, environment=environment
-        )
-    file = _read(path, name)
-    try:
-        file.check_version()
-    except BackupRefused as refusal:
-        raise CommandFailed(f"{name}: {refusal}") from None
-    _check_region(file.head, config)
-    return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
-
-
-def _check_region(head: "BackupHead", config: "NodeConfig") -> None:
-    if head.region != config.region:
-        raise CommandFailed(
-            f"this is a backup of region {head.region}, and the configuration is for {config.region}",
-            hint="the region's name can't change, because it is part of every key's ARN",
-        )
+# The recovery key.
 
 
 def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:

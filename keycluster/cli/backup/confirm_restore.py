@@ -12,7 +12,15 @@ from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.progress import file_progress
-from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, parse_place, readings, word
+from keycluster.cli.common.trail_files import (
+    MISTAKEN,
+    add_bucket_options,
+    listing,
+    open_sources,
+    parse_place,
+    readings,
+    word,
+)
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
@@ -45,6 +53,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="PLACE",
         help="the old region's audit trail: the directories of all its nodes, or s3://BUCKET[/PREFIX]",
     )
+    add_bucket_options(parser)
     parser.add_argument("--replay", action="store_true", help="replay the revocations, after a confirmation prompt")
     parser.add_argument("--yes", action="store_true", help="with --replay: don't prompt for confirmation")
     parser.add_argument(

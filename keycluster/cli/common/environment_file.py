@@ -1,55 +1,69 @@
-"""Reads a service's variables from a file in the format of systemd's `EnvironmentFile=`."""
+"""Gives this process the variables of an environment file: all for a service, and the buckets' for a command."""
 
 import os
-import re
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
-from keycluster.cli.common.node_setup import hardened
-from keycluster.cli.common.output import CommandFailed, reason
-from keycluster.cluster.text import read_text
+import structlog
 
-FILE_VARIABLE: Final = "KEYCLUSTER_ENVIRONMENT_FILE"
-"""Names the file of a node. An older release, which a rollback runs with the same unit, would reject an option."""
-_ASSIGNMENT: Final = re.compile(r"""(\w+)\s*=\s*(?:'([^']*)'|"((?:[^"\\]|\\.)*)"|(?!["'])(.*))""", re.ASCII)
+from keycluster.cli.common.output import CommandFailed
+from keycluster.client import system
+from keycluster.node.system.variables import (
+    FILE_NAME,
+    FILE_VARIABLE,
+    EnvironmentFileUnusable,
+    NodeVariables,
+    has_credentials,
+    of_buckets,
+    overridden,
+    read_variables,
+)
 
 
-def load_service_variables() -> None:
-    """Adds the variables in the file that `FILE_VARIABLE` names to this process's. Raises CommandFailed.
+def load_service_variables(config: Path | None = None) -> NodeVariables:
+    """Applies the file that `FILE_VARIABLE` names or, without one, `default_file` of a node's configuration.
 
-    An unusable file only gives a warning: it may be root's, and reach the node through the operator's own
-    `EnvironmentFile=`.
+    Call `hardened` afterwards, which refuses some variables.
     """
-    import structlog
+    if name := os.environ.get(FILE_VARIABLE):
+        variables = NodeVariables(os.environ, Path(name))
+    else:
+        variables = NodeVariables(os.environ, config and default_file(config), only_buckets=True)
+    if variables.problem is not None:
+        structlog.get_logger().warning("environment file is ignored", reason=variables.problem)
+    replace_environment(variables.at_start)
+    return variables
 
-    name = os.environ.get(FILE_VARIABLE)
-    if not name or not os.path.lexists(name):
+
+def default_file(config: Path) -> Path | None:
+    """Returns the environment file beside a configuration, if there is one and the shell has no credentials."""
+    file = config.absolute().parent / FILE_NAME
+    return file if os.path.lexists(file) and not has_credentials(os.environ) else None
+
+
+def use_bucket_variables(file: Path | None) -> None:
+    """Gives this process a file's variables for buckets, and no others. Raises CommandFailed."""
+    if file is None:
         return
-    try:
-        os.environ.update(read_environment_file(Path(name)))
-    except CommandFailed as failure:
-        structlog.get_logger().warning("environment file is ignored", reason=failure.message)
-    hardened()  # It refuses some variables.
+    if system.PLATFORM == "linux":
+        from keycluster.cli.common.users import as_editor  # Other systems lack its modules.
+
+        with as_editor(file):  # That user could replace it with a link to one of root's files.
+            given = read_environment_file(file)
+    else:
+        given = read_environment_file(file)
+    replace_environment(overridden(os.environ, of_buckets(given)))
+
+
+def replace_environment(variables: Mapping[str, str]) -> None:
+    for name in os.environ.keys() - variables.keys():
+        del os.environ[name]
+    os.environ.update(variables.items() - os.environ.items())
 
 
 def read_environment_file(path: Path) -> dict[str, str]:
-    """Returns the variables, each of which must be on one line. Raises CommandFailed, which quotes no value."""
+    """Raises CommandFailed, which quotes no value."""
     try:
-        lines = read_text(path.read_bytes()).splitlines()
-    except OSError as error:
-        raise CommandFailed(reason(error)) from None
-    except ValueError as error:
-        raise CommandFailed(f"{path}: {error}") from None
-    variables = {}
-    for number, line in enumerate(map(str.strip, lines), start=1):
-        if not line or line[0] in "#;":
-            continue
-        found = _ASSIGNMENT.fullmatch(line)
-        if found is None or "\0" in line:
-            raise CommandFailed(f"{path}: line {number} isn't NAME=VALUE")
-        name, single, double, bare = found.groups()
-        if double is not None:
-            variables[name] = re.sub(r'\\([\\"$`])', r"\1", double)
-        else:
-            variables[name] = re.sub(r"\\(.)", r"\1", bare) if single is None else single
-    return variables
+        return read_variables(path)
+    except EnvironmentFileUnusable as error:
+        raise CommandFailed(str(error)) from None

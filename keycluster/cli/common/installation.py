@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
+from keycluster.node.system.installation import PACKAGE_DIRECTORY, is_packaged
 
 TEMPLATES: Final = (
     "keycluster.service",
@@ -16,18 +17,26 @@ TEMPLATES: Final = (
     "console.env",
 )
 CONFIG: Final = Path("/etc/keycluster/node.toml")
+_SERVICES: Final = {CONFIG: "keycluster", Path("/etc/keycluster-hsm/hsm.toml"): "keycluster-hsm"}
 DATA: Final = Path("/var/lib/keycluster/data")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The PATH that systemd gives a service."""
-PACKAGE_DIRECTORY: Final = Path("/usr/lib/keycluster")
-"""The Debian package keeps each release that is in use below `releases`. The link `current` leads to the newest."""
 PACKAGE_PROGRAM: Final = "/usr/bin/keycluster"
 _PROGRAM_IN_TEMPLATES: Final = "/opt/keycluster/bin/keycluster"
 
 
-def is_packaged() -> bool:
-    """Whether this process runs from the Debian package."""
-    return Path(sys.prefix).is_relative_to(PACKAGE_DIRECTORY)
+def service_of(config: Path) -> str | None:
+    """Returns the systemd service that runs the node or HSM node with this configuration, if there is one."""
+    from keycluster.node.startup.systemd import is_booted, unit_file
+
+    name = _SERVICES.get(config.absolute())
+    return name if name and is_booted() and unit_file(f"{name}.service") else None
+
+
+def start_command(config: Path, noun: str = "node") -> str:
+    """Returns the command that starts a node on this machine. `noun` is `hsm` for an HSM node."""
+    service = service_of(config)
+    return f"keycluster {noun} run --config {config}" if service is None else f"systemctl enable --now {service}"
 
 
 def lasting_python() -> str:

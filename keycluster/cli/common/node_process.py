@@ -5,7 +5,6 @@ The node is opened first, with blocking calls that need the seal; then the event
 continues without it. Faults that a restart may fix have other statuses (`exit_status.py`).
 """
 
-import os
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -18,10 +17,10 @@ from typing import Final, cast
 import structlog
 import trio
 
+from keycluster.cli.common.environment_file import load_service_variables
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.seal_wait import Unsealed, wait_for_seal
 from keycluster.cli.common.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
-from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
 from keycluster.cluster.environment import Bucket, Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
@@ -30,7 +29,7 @@ from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
-from keycluster.node.config import NodeConfig, SealKind
+from keycluster.node.config import ConfigError, NodeConfig, SealKind, load_config
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
 from keycluster.node.monitoring.sealed import SealedListener
@@ -38,13 +37,18 @@ from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
 from keycluster.node.seals.sealing import NodeSecrets, Seal, SealError, open_secrets
 from keycluster.node.seals.source import open_seal, seal_warning
+from keycluster.node.startup.findings import NextStart
+from keycluster.node.startup.variables import check_variables
 from keycluster.node.system.children import RealChildren, outlive_children
+from keycluster.node.system.environment import MountedDisk, real_environment
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.known_addresses import keep_addresses
 from keycluster.node.system.memory_budget import divide_memory
+from keycluster.node.system.mounts import require_mount
 from keycluster.node.system.network import RealNetwork
 from keycluster.node.system.resources import usable_cores, usable_memory
 from keycluster.node.system.row_sums import sum_on_all_cores
+from keycluster.node.system.variables import NodeVariables
 
 REQUEST_SERVER_MODULE: Final = "keycluster.cli.request_server_process"
 CACHE_PART: Final = 8
@@ -78,16 +82,13 @@ def open_node(
     logging: Logging | None = None,
     waits: bool = False,
     config_file: Path | None = None,
+    variables: NodeVariables | None = None,
 ) -> tuple[Node, Callable[[], None]]:
     """Opens a node without starting it. Returns it and a function that closes it. Blocking. Raises CommandFailed.
 
     `logging` configures its request servers. Without it the node runs as a single process. `waits` is passed to
-    `open_folder`. With `config_file`, the node tests its seals and accepts changes of them.
+    `open_folder`. `config_file` and `variables` are passed to `Node`.
     """
-    try:
-        configured_proxy(os.environ)
-    except ProxyMalformed as error:
-        raise CommandFailed(str(error)) from None
     sys.setswitchinterval(SWITCH_S)
     with ExitStack() as opened:
         folder = open_folder(config, environment=environment, waits=waits)
@@ -124,6 +125,7 @@ def open_node(
                 stores=folder.stores,
                 hardening=replace(hardening, seal_warning=folder.seal_warning),
                 config_file=config_file,
+                variables=variables,
             )
         except (SealError, StoreError, ObjectStoreUnfit) as error:
             raise CommandFailed(str(error)) from None
@@ -154,7 +156,8 @@ def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = F
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
         raise CommandFailed(
-            f"{config.data} holds no node yet", hint="run `keycluster region init` or `keycluster node join`"
+            f"{config.data} holds no node yet",
+            hint="mount its disk or, on a new machine, run `keycluster setup`, `region init` or `node join`",
         )
     try:
         unlock = lock_data(config.data, environment.disk)
@@ -191,9 +194,7 @@ def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = F
 def _unseal(config: NodeConfig, environment: Environment, *, waits: bool) -> Unsealed:
     if not waits:
         return Unsealed(open_seal(config, disk=environment.disk), seal_warning(config))
-    if config.metrics is None or config.metrics.tls:
-        return wait_for_seal(config, environment.disk)
-    with closing(SealedListener(config.metrics, network=RealNetwork())) as listener:
+    with closing(SealedListener(config.metrics, network=RealNetwork(), native=config.native.listen)) as listener:
         return wait_for_seal(config, environment.disk, report=listener.report)
 
 
@@ -214,18 +215,37 @@ def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandF
     return CommandFailed(f"node {node.config.node} stops: {describe(expected)}")
 
 
-def run_node_process(
-    config: NodeConfig,
-    *,
-    environment: Environment,
-    hardening: Hardening,
-    logging: Logging,
-    config_file: Path | None = None,
-) -> None:
+def load_node(config_file: Path) -> tuple[NodeConfig, Environment, NodeVariables]:
+    """Loads all that a node needs from beside its data directory. Blocking. Raises CommandFailed."""
+    variables, config_file = load_service_variables(config_file), config_file.absolute()
+    try:
+        config = load_config(config_file)
+    except ConfigError as error:
+        raise CommandFailed(str(error)) from None
+    for finding in check_variables(NextStart(config=config, config_file=config_file, variables=variables.at_start)):
+        raise CommandFailed(finding.text)
+    environment = real_environment(variables)
+    disks = {
+        table: MountedDisk(partial(require_mount, config_file, place))
+        for table, place in config.stores.items()
+        if isinstance(place, Path)
+    }
+    objects_disk = disks.get("audit", environment.objects_disk)
+    return config, replace(environment, objects_disk=objects_disk, archive_disk=disks.get("archive")), variables
+
+
+def run_node_process(config_file: Path, *, hardening: Hardening, logging: Logging) -> None:
     """Opens, runs and closes the node. Blocks until it stops. Raises CommandFailed."""
+    config, environment, variables = load_node(config_file)
     keep_addresses(config.data, environment.disk)
     node, close = open_node(
-        config, environment=environment, hardening=hardening, logging=logging, waits=True, config_file=config_file
+        config,
+        environment=environment,
+        hardening=hardening,
+        logging=logging,
+        waits=True,
+        config_file=config_file,
+        variables=variables,
     )
     try:
         spare_collector()

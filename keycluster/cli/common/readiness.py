@@ -1,4 +1,4 @@
-"""Asks a node's monitoring port whether the node is ready."""
+"""Asks a node whether it is ready, or sealed."""
 
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from keycluster.node.config import MetricsConfig
 
 TIMEOUT_S: Final = 3.0
+SEALED_S_MAX: Final = 1.0
 REASON_BYTES_MAX: Final = 200
 _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # Only compared, never bound.
 
@@ -45,3 +46,17 @@ def check_ready(url: str) -> None:
         raise CommandFailed(f"no response from {url}: {getattr(error, 'strerror', None) or error}") from None
     if response.status != 200:
         raise CommandFailed(f"{parts.netloc}: {text or response.status}")
+
+
+def is_sealed(host: str, port: int) -> bool:
+    """Whether the node at this native port says that it waits for a seal. That isn't authenticated. Blocking."""
+    import socket
+
+    from keycluster.cluster.wire.nodes import SEALED_RESPONSE
+
+    try:
+        with socket.create_connection((_LOOPBACK_FOR.get(host, host), port), SEALED_S_MAX) as connection:
+            connection.sendall(b"GET /ready HTTP/1.0\r\n\r\n")
+            return connection.recv(len(SEALED_RESPONSE)) == SEALED_RESPONSE
+    except (OSError, ValueError):
+        return False

@@ -8,7 +8,7 @@ import argparse
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -54,7 +54,7 @@ def add_share_options(parser: "argparse._ActionsContainer") -> None:
     )
 
 
-def add_asking_options(parser: argparse.ArgumentParser) -> None:
+def add_asking_options(parser: "argparse._ActionsContainer") -> None:
     parser.add_argument(
         "--shares-file",
         type=Path,
@@ -72,10 +72,12 @@ def new_recovery_key(
     *,
     kind: str = "region",
     before_writing: Callable[[dict[str, bytes]], None] = lambda _: None,
+    after_printing: Callable[[Sequence[str]], None] = lambda _: None,
 ) -> "NewRecoveryKey":
     """Generates a recovery key whose shares are output as the options specify. Raises CommandFailed.
 
     `before_writing` gets the content of each file for --shares-to, by name, before the first is written.
+    `after_printing` gets the words of each share.
     """
     from keycluster.cluster.schema.region.backups import recovery_key_id
     from keycluster.node.identity.recovery_key import SECRET_BYTES, NewRecoveryKey, derive_recovery_key
@@ -98,6 +100,7 @@ def new_recovery_key(
     def hand_out() -> None:
         if options.shares_to is None:
             _print_shares(texts)
+            after_printing(shares)
         else:
             before_writing(files)
             _write_shares(files, options.shares_to)
@@ -182,6 +185,26 @@ def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[t
         if at_terminal:  # The next person at this terminal must not see this share.
             print(CLEARED, end="", file=sys.stderr, flush=True)
         yield f"share {number}", text
+
+
+def check_copy(shares: Sequence[str]) -> str:
+    """Reads a share from the terminal as a restore would, and returns a line that says whether it is one of these."""
+    from keycluster.cli.common.share_input import ShareSplitter
+    from keycluster.node.identity.recovery_shares import ShareRefused, spelled_out
+
+    splitter, lines = ShareSplitter(), input_lines(bytes_max=INPUT_BYTES_MAX)
+
+    def ask() -> str:
+        print(f"your copy (Enter ends it), word {splitter.word_count + 1}: ", end="", file=sys.stderr, flush=True)
+        return next(lines, "").strip()
+
+    try:
+        words = spelled_out(next(splitter.split(iter(ask, "")), ""))
+    except ShareRefused as refusal:
+        return f"this copy is WRONG: {refusal}"
+    if words not in shares:
+        return "this copy is WRONG: it is a share of another recovery key"
+    return f"this is a correct copy of share {shares.index(words) + 1}"
 
 
 def _print_shares(texts: list[str]) -> None:

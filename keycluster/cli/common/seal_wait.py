@@ -54,6 +54,8 @@ def wait_for_seal(config: HasSeal, disk: Disk, *, report: Callable[[str], None] 
     Raises `SealError` if no seal can succeed later, and `SystemExit(0)` at SIGTERM or SIGINT.
     """
     if not uses_slots(config, disk):
+        if config.seal.kind is SealKind.PASSPHRASE:
+            report("sealed: it waits for its passphrase")
         return Unsealed(open_seal(config, disk=disk), seal_warning(config))
     log.info("node tries its seals", seals=[seal.name for seal in config.seal.each])
     passphrase = _PassphraseInput(config.seal)

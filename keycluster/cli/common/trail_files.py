@@ -20,6 +20,10 @@ if TYPE_CHECKING:
 ACCOUNT: Final = re.compile("[0-9]{12}")
 MISTAKEN: Final = 2
 """The exit status for a usage error, or a trail location that is wrong or inaccessible."""
+TRAIL_PREFIX: Final = "trail"
+ARCHIVE_PREFIX: Final = "archive"
+"""The places below `setup --bucket`. Commands look there too, so that the bucket's name suffices."""
+CREDENTIALS_HINT: Final = "--env-file takes the bucket's variables from a file, such as /etc/keycluster/environment"
 SHOWN_EVERY: Final = 500
 """The progress bar is updated once per this many files, because an update is slower than listing a file."""
 
@@ -50,6 +54,18 @@ def add_places(parser: argparse.ArgumentParser, *, nargs: str = "+", more: str =
         metavar="PLACE",
         help="the trail's location: the directory of a node or of a `keycluster dev` region, a copy of the files, or "
         f"s3://BUCKET[/PREFIX]; several locations are read as one trail{more}",
+    )
+    add_bucket_options(parser)
+
+
+def add_bucket_options(parser: argparse.ArgumentParser) -> None:
+    """Adds --env-file, which `main` applies."""
+    parser.add_argument(
+        "--env-file",
+        dest="bucket_file",
+        type=Path,
+        metavar="FILE",
+        help="take a bucket's address and credentials from this file, such as a node's, instead of AWS's variables",
     )
 
 
@@ -92,22 +108,22 @@ def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
     from keycluster.node.audit_tools.reading.sources import ROOT
     from keycluster.node.system.environment import open_bucket
 
-    try:
-        readers = [open_bucket(bucket) for bucket in buckets]
-    except ObjectStoreUnfit as error:
-        raise CommandFailed(str(error), status=MISTAKEN) from None
-    with event_loop() as loop:
-        found: list[Source] = [BucketSource(reader, loop) for reader in readers]
-        for bucket, source in zip(buckets, found, strict=True):
+    def with_trail(bucket: "Bucket") -> "Source":
+        for place in (bucket, bucket.below(TRAIL_PREFIX)):
             try:
-                has_trail = any(source.folders([ROOT]))
+                source = BucketSource(open_bucket(place), loop)
+                if any(source.folders([ROOT])):
+                    return source
+            except ObjectStoreUnfit as error:
+                raise CommandFailed(str(error), hint=CREDENTIALS_HINT, status=MISTAKEN) from None
             except OSError as error:
                 is_denied = error.strerror == "AccessDenied"
                 hint = "reading a trail needs s3:ListBucket and s3:GetObject" if is_denied else ""
                 raise CommandFailed(f"{bucket}: {error.strerror}", hint=hint, status=MISTAKEN) from None
-            if not has_trail:
-                raise _no_trail(bucket)
-        yield found
+        raise _no_trail(bucket)
+
+    with event_loop() as loop:
+        yield list(map(with_trail, buckets))
 
 
 def _no_trail(place: "Path | Bucket") -> CommandFailed:

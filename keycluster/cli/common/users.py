@@ -3,18 +3,14 @@
 import os
 import pwd
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 from keycluster.cli.common.node_setup import check_owner, hardened
 from keycluster.cli.common.output import CommandFailed
+from keycluster.node.startup.paths import path_entries, service_user_ids
 from keycluster.node.system.hardening import unlock_memory
-
-LINKS_MAX: Final = 40
-"""The kernel follows no more in one path."""
-SERVICE_USERS: Final = ("keycluster", "keycluster-hsm")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,22 +68,6 @@ class Identity:
         hardened()  # A change of user resets the protection from debuggers.
 
 
-def path_entries(path: Path) -> Iterator[os.stat_result]:
-    """Yields the status of each existing directory, link and file that opening the path would pass, in order."""
-    reached, remaining, links = Path("/"), list(path.absolute().parts), 0
-    while remaining and links <= LINKS_MAX:
-        entry = reached / remaining.pop(0)
-        try:
-            yield entry.lstat()
-            if entry.is_symlink():
-                remaining[:0] = entry.readlink().parts
-                links += 1
-            else:
-                reached = entry
-        except OSError:
-            return
-
-
 def editor_of(path: Path) -> Identity | None:
     """If this process is root, returns the first other user who owns a part of the path, and so controls its content.
 
@@ -109,15 +89,6 @@ def become_editor(path: Path) -> None:
     """Permanently becomes `editor_of` the path, if there is one. Raises CommandFailed."""
     if (editor := editor_of(path)) is not None:
         _become_reader(editor, path)
-
-
-def service_user_ids() -> set[int]:
-    """Returns the ids of the users that run this machine's nodes and HSM nodes."""
-    ids = set()
-    for name in SERVICE_USERS:
-        with suppress(KeyError):
-            ids.add(pwd.getpwnam(name).pw_uid)
-    return ids - {0}
 
 
 def become_service_user(config: Path) -> bool:

@@ -24,6 +24,7 @@ from keycluster.cli.common.hsm_tenant import (
     warn_of_missing,
     with_officer,
 )
+from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand_out, new_recovery_key
 from keycluster.cli.hsm.ceremony import member_config, token_pins
@@ -268,7 +269,7 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
             else []
         ),
         "Next:",
-        f"  1. start the node: keycluster hsm run --config {options.config}",
+        f"  1. start the node: {start_command(options.config, 'hsm')}",
         "  2. add a member in another AZ: keycluster hsm join",
         "  3. take a new backup: this one can't decrypt what key stores encrypt from now on",
         f"  4. for each region: keycluster hsm register; if {KMS_USER}'s password has changed, set and update it",

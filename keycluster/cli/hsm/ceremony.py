@@ -13,6 +13,7 @@ from keycluster.cli.common.hsm_tenant import (
     unlock_tenant,
     with_officer,
 )
+from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cluster.environment import Environment
@@ -85,7 +86,7 @@ def init(options: argparse.Namespace, output: Output) -> None:
                 lines=[
                     f"cluster {tenant.cluster_id} is created; its first member is {member.node}",
                     f"password of {KMS_USER}: {password} (it is shown nowhere else)",
-                    f"start the node: keycluster hsm run --config {options.config}",
+                    f"start the node: {start_command(options.config, 'hsm')}",
                     "then add a member in another AZ: keys can't be created until there is one",
                 ],
             )
@@ -106,7 +107,7 @@ def join(options: argparse.Namespace, output: Output) -> None:
         {"Node": member.node, "Az": member.az},
         lines=[
             f"{member.node} is a member",
-            f"start the node: keycluster hsm run --config {options.config}",
+            f"start the node: {start_command(options.config, 'hsm')}",
             REGIONS_TEXT,
         ],
     )
@@ -126,7 +127,7 @@ def renew(options: argparse.Namespace, output: Output) -> int:
     expires = expiry_of(renewal.certificate)
     lines = [
         f"{config.node} has a new certificate, valid until {when(expires)}",
-        f"start the node: keycluster hsm run --config {options.config}",
+        f"start the node: {start_command(options.config, 'hsm')}",
         f"if its link's address has changed: {REGIONS_TEXT}",
     ]
     return report_change(output, {"Node": config.node, "Expires": expires}, lines, renewal.missing)

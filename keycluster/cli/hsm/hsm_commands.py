@@ -316,6 +316,7 @@ def _node(options: argparse.Namespace, output: Output) -> None:
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
     set_up_logging(options.log_level, json=output.json)
     load_service_variables()
+    hardened()
     with restartable():
         run_hsm_node_process(options.config)
 

@@ -1,7 +1,8 @@
 """Tests a region's public address as an AWS client would use it.
 
 Each request is a signed GetCallerIdentity on a connection of its own. Only this region accepts the signature, and only
-if nothing on the way has altered the request. Several connections reach several nodes behind a load balancer.
+if nothing on the way has altered the request. The requests take turns at the name's IP addresses, and continue until
+every node has responded to one.
 """
 
 import hashlib
@@ -10,20 +11,27 @@ import re
 import socket
 import ssl
 import time
-from functools import partial, reduce
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import reduce
 from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPConnection, HTTPException
 from typing import Final
 from urllib.parse import urlsplit
 
-import trio
+import anyio
+import anyio.to_thread
 
 from keycluster import Endpoints
 from keycluster.cluster.dialling.trust import trusting
-from keycluster.cluster.wire.nodes import PublicAddress
-from keycluster.health.region import AddressTest
+from keycluster.cluster.schema.region.public_address import host_and_port
+from keycluster.cluster.wire.nodes import NODE_HEADER, PROBE_USER_AGENT, PublicAddress
+from keycluster.health.region import AddressTest, RegionHealth
 
 REQUEST_S_MAX: Final = 5.0
+ATTEMPTS_PER_NODE: Final = 2
+ROUNDS_MAX: Final = 7
+"""A load balancer that chooses at random misses a given node in all rounds less than once in a million tests."""
 RESPONSE_BYTES_MAX: Final = 16_384
 BODY: Final = b"Action=GetCallerIdentity&Version=2011-06-15"
 
@@ -49,46 +57,66 @@ _ERRORS: Final = (
 )
 
 
-async def try_address(address: PublicAddress | None, region: Endpoints, *, attempts: int, now: float) -> AddressTest:
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    failure: str | None = None
+    node: str | None = None
+    certificate_expiry: float | None = None
+
+
+async def try_address(
+    address: PublicAddress | None, region: Endpoints, health: RegionHealth, *, now: float
+) -> AddressTest:
     """`now` is the region's time, so that this machine's clock can't fail the test."""
     if address is None:
         return AddressTest(None)
-    failures: list[str] = []
-    expiries: list[float] = []
+    outcomes: list[_Outcome] = []
 
-    async def attempt() -> None:
-        outcome: float | str | None = f"no response within {REQUEST_S_MAX:.0f} s"
-        with trio.move_on_after(REQUEST_S_MAX):
-            outcome = await trio.to_thread.run_sync(partial(_request, address, region, now), abandon_on_cancel=True)
-        if isinstance(outcome, str):
-            failures.append(outcome)
-        elif outcome is not None:
-            expiries.append(outcome)
+    async def attempt(number: int) -> None:
+        outcome = _Outcome(f"no response within {REQUEST_S_MAX:.0f} s")
+        with anyio.move_on_after(REQUEST_S_MAX):
+            outcome = await anyio.to_thread.run_sync(_request, address, region, now, number, abandon_on_cancel=True)
+        outcomes.append(outcome)
 
-    async with trio.open_nursery() as nursery:
-        for _ in range(attempts):
-            nursery.start_soon(attempt)
-    return AddressTest(address.url, attempts, tuple(sorted(failures)), min(expiries) - now if expiries else None)
+    missed = {node.id for node in health.nodes if node.serves and node.release is not None}
+    for _ in range(ROUNDS_MAX):
+        async with anyio.create_task_group() as group:
+            for number in range(ATTEMPTS_PER_NODE * len(health.nodes)):
+                group.start_soon(attempt, len(outcomes) + number)
+        failures = tuple(sorted(one.failure for one in outcomes if one.failure))
+        missed = set() if failures else missed - {one.node for one in outcomes}
+        if not missed:
+            break
+    left_s = min((one.certificate_expiry - now for one in outcomes if one.certificate_expiry), default=None)
+    return AddressTest(address.url, len(outcomes), failures, left_s, tuple(sorted(missed)))
 
 
-def _request(address: PublicAddress, region: Endpoints, now: float) -> float | str | None:
-    """Returns the reason for a failure, or else the certificate's expiry if there is TLS. Blocking."""
-    url, expires = urlsplit(address.url), None
+def _request(address: PublicAddress, region: Endpoints, now: float, number: int) -> _Outcome:
+    """Blocking."""
+    url, expiry = urlsplit(address.url), None
     try:
-        connection = HTTPConnection(url.netloc, timeout=REQUEST_S_MAX)
-        if url.scheme == "https":
-            connection = HTTPSConnection(url.netloc, timeout=REQUEST_S_MAX, context=_trust(address, region))
-        try:
-            connection.connect()
-            if isinstance(connection.sock, ssl.SSLSocket) and (certificate := connection.sock.getpeercert()):
-                expires = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
+        host, port = host_and_port(address.url)
+        with closing(HTTPConnection(url.netloc)) as connection:
+            connection.sock = _connect(host, port, number)
+            if url.scheme == "https":
+                connection.sock = _trust(address, region).wrap_socket(connection.sock, server_hostname=host)
+                expiry = ssl.cert_time_to_seconds(str((connection.sock.getpeercert() or {})["notAfter"]))
             connection.request("POST", "/", BODY, _signed_headers(url.netloc, region, now))
             response = connection.getresponse()
-            return _failure(response.status, response.read(RESPONSE_BYTES_MAX)) or expires
-        finally:
-            connection.close()
-    except (OSError, HTTPException, UnicodeError) as error:
-        return _cause(error)
+            failure = _failure(response.status, response.read(RESPONSE_BYTES_MAX))
+            return _Outcome(failure, response.getheader(NODE_HEADER), expiry)
+    except (OSError, HTTPException, ValueError) as error:
+        return _Outcome(_cause(error))
+
+
+def _connect(host: str, port: int, number: int) -> socket.socket:
+    """Begins at another IP address for each `number`, and tries the next after a refusal, as most clients do."""
+    found = sorted({str(one[4][0]) for one in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)})
+    *others, last = (found[(number + step) % len(found)] for step in range(len(found)))
+    for address in others:
+        with suppress(OSError):
+            return socket.create_connection((address, port), REQUEST_S_MAX)
+    return socket.create_connection((last, port), REQUEST_S_MAX)
 
 
 def _cause(error: Exception) -> str:
@@ -128,7 +156,7 @@ def _signed_headers(host: str, region: Endpoints, now: float) -> dict[str, str]:
     credential = "/".join((region.credentials.access_key_id, *scope))
     return headers | {
         "authorization": f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={names}, Signature={signature}",
-        "user-agent": "keycluster-doctor",
+        "user-agent": PROBE_USER_AGENT,
     }
 
 

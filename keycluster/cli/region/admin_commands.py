@@ -10,7 +10,7 @@ from keycluster.cli.common.listings import all_access_keys
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
 from keycluster.cli.common.nouns import SUMMARIES, noun
 from keycluster.cli.common.output import CommandFailed, Output, when
-from keycluster.cli.region.node_removal import DRAIN_S, check_records, is_drained
+from keycluster.cli.region.node_removal import DRAIN_S, OUTSIDE_SECRETS, check_records, is_drained
 from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
 
 if TYPE_CHECKING:
@@ -132,7 +132,10 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
             file=sys.stderr,
         )
     if not options.stolen:
-        output.result({"NodeId": options.node}, lines=[is_out])
+        output.result({"NodeId": options.node, "OutsideSecrets": OUTSIDE_SECRETS}, lines=[is_out])
+        if not output.json:
+            advice = "erase its disk. If you can't, replace these secrets, which the seal doesn't protect:"
+            print(advice, *OUTSIDE_SECRETS, sep="\n  ", file=sys.stderr)
         return
     rotation = with_client(options, lambda client: until_rotated(client, options, output))
     known = sorted(
@@ -142,10 +145,15 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
         is_out,
         rotated_line(rotation),
         *renewed_lines(rotation),
+        "replace these secrets, which were on its disk:",
+        *(f"  {secret}" for secret in OUTSIDE_SECRETS),
         "the thief may have the secrets of these access keys. Replace them, operators' first:",
         *(f"  {key.access_key_id}  {key.account}  {_whose(key)}" for key in known),
     ]
-    output.result({"NodeId": options.node, "Rotation": rotation, "AccessKeys": known}, lines=lines)
+    output.result(
+        {"NodeId": options.node, "Rotation": rotation, "AccessKeys": known, "OutsideSecrets": OUTSIDE_SECRETS},
+        lines=lines,
+    )
 
 
 def _transfer(options: argparse.Namespace, output: Output) -> None:

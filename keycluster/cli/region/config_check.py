@@ -6,18 +6,22 @@ The file is parsed by the same code that a starting node uses, but all errors ar
 import os
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from msgspec import Struct
 
-from keycluster.cli.common.output import reason
-from keycluster.cli.common.startup.checks import check_startup
-from keycluster.cli.common.startup.findings import Config, Finding, skipped, warning
-from keycluster.cli.common.users import become_owner
+from keycluster.cli.common.environment_file import default_file, read_environment_file, use_bucket_variables
+from keycluster.cli.common.installation import service_of
+from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.seal_check import check_with_seals
+from keycluster.cli.common.users import as_editor, become_owner
 from keycluster.node.config import NODE_TABLES, ConfigError, config_of, read_toml, unknown_names
 from keycluster.node.hsm.config import HSM_TABLES, hsm_config_of, is_hsm_config
+from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
+from keycluster.node.system.variables import FILE_NAME, has_credentials
 
 OTHERS_WRITE: Final = 0o022
 
@@ -40,7 +44,7 @@ _STAND_INS: Final[dict[str, Any]] = {
 def check_config(
     path: Path, *, variables: Mapping[str, str] | None = None, writes_probe: bool = False
 ) -> list[Finding]:
-    """Returns errors, then warnings, then skipped checks. `check_startup` describes the keywords. Blocking.
+    """Returns errors, then warnings, then skipped checks. `NextStart` describes the keywords. Blocking.
 
     Root becomes the owner of the data directory, if there is one. Raises `ConfigError` if the file is unreadable or
     isn't TOML.
@@ -66,8 +70,29 @@ def check_config(
             become_owner(config.data)
         # Whoever can edit the file chooses the seals' programs.
         is_trusted = os.geteuid() != 0 or (file.st_uid == 0 and not file.st_mode & OTHERS_WRITE)
-        findings += check_startup(config, variables=variables, writes_probe=writes_probe, runs_programs=is_trusted)
+        service, beside = service_of(path), folder / FILE_NAME
+        if variables is None and (file_in_use := default_file(path)) is not None:
+            variables = _variables_in(file_in_use)
+        start = NextStart(
+            config=config,
+            config_file=path.absolute(),
+            variables=variables,
+            environment_file=beside,
+            service=service and f"{service}.service",
+            writes_probe=writes_probe,
+        )
+        findings += check_with_seals(start, runs_programs=is_trusted)
     return sorted(findings, key=lambda finding: (not finding.is_error, finding.is_skipped))
+
+
+def _variables_in(file: Path) -> Mapping[str, str] | None:
+    """Returns the variables of the node's own file, or None if the service must get its credentials elsewhere."""
+    with suppress(CommandFailed):  # `check_environment_file` reports it.
+        use_bucket_variables(file)
+        with as_editor(file):
+            variables = read_environment_file(file)
+        return variables if has_credentials(variables) else None
+    return None
 
 
 def _read(

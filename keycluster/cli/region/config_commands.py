@@ -27,7 +27,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--env-file",
         type=Path,
         metavar="FILE",
-        help="the service's environment file, with the buckets' credentials (default: this shell's variables)",
+        help="the service's environment file, with the buckets' credentials (default: this shell's credentials, or "
+        "else the file `environment` beside FILE)",
     )
     check.add_argument(
         "--write-probe",
@@ -40,10 +41,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _check(options: argparse.Namespace, output: Output) -> int:
     hardened()  # The check opens the node's secrets.
-    from keycluster.cli.common.environment_file import read_environment_file
+    from keycluster.cli.common.environment_file import read_environment_file, replace_environment
     from keycluster.cli.common.users import as_editor, become_editor
     from keycluster.cli.region.config_check import check_config
     from keycluster.node.config import ConfigError
+    from keycluster.node.system.variables import overridden
 
     variables, exists = None, os.path.lexists(options.file)
     if options.env_file is not None:
@@ -54,7 +56,7 @@ def _check(options: argparse.Namespace, output: Output) -> int:
     if options.env_file is not None and exists and not os.access(options.file, os.R_OK):
         message = f"{options.file} can't be read by user {os.geteuid()}, as whom the check runs with {options.env_file}"
         raise CommandFailed(message, hint="put the file where that user can read it")
-    os.environ.update(variables or {})  # The seals' programs inherit some of them.
+    replace_environment(overridden(os.environ, variables or {}))  # The seals' programs inherit some of them.
     try:
         findings = check_config(options.file, variables=variables, writes_probe=options.write_probe)
     except ConfigError as error:

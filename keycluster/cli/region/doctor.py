@@ -5,24 +5,20 @@ import shutil
 import sys
 import textwrap
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
-from keycluster import Endpoints, KeyClient, errors
+from keycluster import Endpoints
 from keycluster.cli.common.connection import client_for, endpoints_file, read_region, stored_access_key
 from keycluster.cli.common.output import CommandFailed, Output, printable
-from keycluster.cli.region.address_probe import try_address
 from keycluster.cli.region.node_reports import STATUS_S_MAX, RegionReports
 from keycluster.health.catalogue import CHECKS, Result, run_checks
 from keycluster.health.findings import Finding, Severity, counted
 from keycluster.health.region import RegionHealth
 
-T = TypeVar("T")
-
-ATTEMPTS_PER_NODE: Final = 2
 _LABELS: Final = {"ok": "ok", "critical": "CRITICAL", "warning": "WARNING", "unknown": "NOT CHECKED"}
 _INDENT: Final = " " * 13
 
@@ -30,6 +26,7 @@ _INDENT: Final = " " * 13
 def doctor(options: argparse.Namespace, output: Output) -> int:
     """Returns the exit status."""
     names = [check.name for check in CHECKS]
+    names += [f"{check.name}:{topic}" for check in CHECKS for topic in check.topics]
     if unknown := [name for name in options.ignore if name not in names]:
         raise CommandFailed(f"there is no check {unknown[0]}", hint=f"the checks are {', '.join(names)}")
     region = read_region(endpoints_file(options), options.region)
@@ -37,12 +34,15 @@ def doctor(options: argparse.Namespace, output: Output) -> int:
     client_for(region, options.timeout)  # Raises CommandFailed if the CA file is unusable.
     if not output.json and sys.stderr.isatty():
         print(f"testing the nodes of {printable(region.region)} and its public address…", file=sys.stderr, flush=True)
-    results = run_checks(trio.run(examine, region, options.timeout))
-    failing = [result for result in results if result.findings and result.check.name not in options.ignore]
-    checks = [_check_json(result, is_ignored=result.check.name in options.ignore) for result in results]
-    lines = [line for result in results for line in _lines(result, is_ignored=result.check.name in options.ignore)]
-    summary = printable(_summary(region.region, results, failing))
-    output.result({"region": region.region, "clean": not failing, "checks": checks}, lines=[*lines, "", summary])
+    health = trio.run(examine, region, options.timeout)
+    results = run_checks(health)
+    ignored = [result for result in results if _is_ignored(result, options.ignore)]
+    failing = [result for result in results if result.findings and result not in ignored]
+    checks = [_check_json(result, is_ignored=result in ignored) for result in results]
+    lines = [line for result in results for line in _lines(result, is_ignored=result in ignored)]
+    lines += map(printable, ["", *_closing_lines(health), _summary(region.region, results, failing)])
+    releases = {node.id: node.release for node in health.nodes}
+    output.result({"region": region.region, "clean": not failing, "checks": checks, "releases": releases}, lines=lines)
     return 1 if failing else 0
 
 
@@ -55,37 +55,24 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
         message = f"access key {region.credentials.access_key_id} is refused: {troubles}"
         raise CommandFailed(message, hint="use the endpoints file of an operator")
     await reports.self_test(seconds_max)
-    health = reports.health
-    serving = [one for one in reports.answers.values() if one.address and one.status and one.status.serving]
-    if not serving:
-        return replace(health, address="no node serves", rotation="no node serves")
-    # An older release would omit the public address, and not say that it can't know it.
-    current = [one for one in serving if one.status and one.status.condition]
-    asked = replace(region, nodes=tuple(one.address for one in current or serving if one.address))
-    rotation = await _ask(asked, lambda client: client.describe_rotation())
-    if not current:
-        return replace(health, address="the nodes' release is too old to have one", rotation=rotation)
-    nodes, status = (
-        await _ask(asked, lambda client: client.list_nodes()),
-        await _ask(asked, lambda client: client.node_status()),
-    )
-    if isinstance(nodes, str):
-        return replace(health, address=nodes, rotation=rotation)
-    own_now, now = time.time(), None if isinstance(status, str) else status.cluster_time
-    attempts = ATTEMPTS_PER_NODE * len(health.nodes)
-    address = await try_address(nodes.public_address, region, attempts=attempts, now=now or own_now)
-    return replace(
-        health, address=address, rotation=rotation, own_clock_offset_s=None if now is None else own_now - now
-    )
+    status = await reports.ask_region(lambda client: client.node_status())
+    offset_s = None if isinstance(status, str) or status.cluster_time is None else time.time() - status.cluster_time
+    rotation = await reports.ask_region(lambda client: client.describe_rotation())
+    await reports.test_address()
+    return replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s)
 
 
-async def _ask(region: Endpoints, call: Callable[[KeyClient], Awaitable[T]]) -> T | str:
-    """Returns the response, or the reason why there is none."""
-    try:
-        async with client_for(region, STATUS_S_MAX) as client:
-            return await call(client)
-    except errors.KeyclusterError as error:
-        return str(error)
+def _is_ignored(result: Result, ignored: Collection[str]) -> bool:
+    topics = {f"{result.check.name}:{finding.topic}" for finding in result.findings}
+    return result.check.name in ignored or (bool(topics) and topics.issubset(ignored))
+
+
+def _closing_lines(health: RegionHealth) -> Iterator[str]:
+    if health.newest is not None:
+        yield "releases: " + ", ".join(f"{node.id} {node.release or 'unknown'}" for node in health.nodes)
+    if health.newest is not None and health.newest.backups is not None and health.newest.backups.recovery_key:
+        yield f"check yourself that the custodians' shares name recovery key {health.newest.backups.recovery_key}"
+    yield "what no node can see is listed in docs/operate/monitoring.md#what-doctor-doesnt-check"
 
 
 def _check_json(result: Result, *, is_ignored: bool) -> dict[str, Any]:
@@ -96,23 +83,27 @@ def _check_json(result: Result, *, is_ignored: bool) -> dict[str, Any]:
         "ignored": is_ignored,
         "manual": f"docs/{result.check.page}",
         "findings": [finding.as_json() for finding in result.findings],
+        "advice": [finding.as_json() for finding in result.advice],
     }
 
 
 def _lines(result: Result, *, is_ignored: bool) -> Iterator[str]:
     note = " (ignored)" if is_ignored and result.findings else ""
     yield f"{_LABELS[result.outcome]:<{len(_INDENT)}}{result.check.name}: {result.check.question}{note}"
-    for finding in result.findings:
+    for finding in (*result.findings, *result.advice):
         yield from _finding_lines(finding)
+        if finding.topic and finding in result.findings and not is_ignored:
+            yield f"{_INDENT}  to accept it: --ignore {result.check.name}:{finding.topic}"
     if any(finding.severity is not Severity.UNKNOWN for finding in result.findings):
         yield f"{_INDENT}  see: docs/{result.check.page}"
 
 
 def _finding_lines(finding: Finding) -> Iterator[str]:
     nodes = f"{', '.join(finding.nodes)}: " if finding.nodes else ""
-    label = "not checked: " if finding.severity is Severity.UNKNOWN else ""
+    label = {Severity.UNKNOWN: "not checked: ", Severity.ADVICE: "advice: "}.get(finding.severity, "")
     yield from _wrapped(f"{label}{nodes}{finding.problem}", "- ")
-    yield from _wrapped(f"remedy: {finding.remedy}", "  ")
+    if finding.remedy:
+        yield from _wrapped(f"remedy: {finding.remedy}", "  ")
     if finding.command:
         yield f"{_INDENT}  $ {printable(finding.command)}"
 

@@ -9,7 +9,7 @@ from keycluster.cli.common.output import Output
 
 DESCRIPTION: Final = (
     "Checks whether the region is fit for production, and prints a remedy for each finding. Every node tests its "
-    "seals, its configuration file and its audit store, for up to --timeout, and signed requests go to the "
+    "seals, its start-up checks and its stores, for up to --timeout, and signed requests go to the "
     "public address. It needs an operator's access key; the scope read is enough. Exit status: 0 if every check "
     "passed, 1 if one has a finding or couldn't be made, 2 if the command itself failed."
 )
@@ -22,7 +22,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="append",
         default=[],
         metavar="CHECK",
-        help="accept this check's findings: they are shown, but don't affect the exit status (repeatable)",
+        help="accept this check's findings, or those of CHECK:TOPIC: they are shown, but don't affect the exit status "
+        "(repeatable)",
     )
     parser.set_defaults(failed=2)
 

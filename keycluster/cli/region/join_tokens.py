@@ -49,8 +49,22 @@ def read_token(path: Path | None) -> str:
 
 
 def _from_input() -> str:
-    if sys.stdin is not None and sys.stdin.isatty():
+    if sys.stdin is None or not sys.stdin.isatty():
+        return _read_lines()
+    import termios  # Windows has none, and can issue tokens.
+
+    before, modes = termios.tcgetattr(0), termios.tcgetattr(0)
+    modes[3] &= ~termios.ECHO  # The local modes.
+    termios.tcsetattr(0, termios.TCSADRAIN, modes)
+    try:
         print("join token: ", end="", file=sys.stderr, flush=True)
+        return _read_lines()
+    finally:
+        termios.tcsetattr(0, termios.TCSADRAIN, before)
+        print(file=sys.stderr)
+
+
+def _read_lines() -> str:
     lines = input_lines(bytes_max=BYTES_MAX)
     text = next(lines, "")
     if text.strip() == "{":

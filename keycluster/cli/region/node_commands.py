@@ -4,16 +4,12 @@ import argparse
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.recovery_shares import add_share_options
-
-if TYPE_CHECKING:
-    pass
-
 
 NODE_DESCRIPTION = (
     "Runs a node that `region init` or `node join` created, until SIGINT or SIGTERM. "
@@ -88,7 +84,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _node(options: argparse.Namespace, output: Output) -> None:
     hardening = hardened()
-    from keycluster.cli.common.environment_file import load_service_variables
     from keycluster.cli.common.exit_status import restartable
     from keycluster.cli.common.server_process import set_up_logging
     from keycluster.node.system.hardening import die_with_parent
@@ -97,14 +92,10 @@ def _node(options: argparse.Namespace, output: Output) -> None:
         # SIGKILL also stops a paused node. With SIGTERM it would outlive its parent and keep its ports.
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
     logging = set_up_logging(options.log_level, json=output.json)
-    load_service_variables()
     with restartable():
         from keycluster.cli.common.node_process import run_node_process
 
-        config, environment = config_and_environment(options)
-        run_node_process(
-            config, environment=environment, hardening=hardening, logging=logging, config_file=options.config
-        )
+        run_node_process(options.config, hardening=hardening, logging=logging)
 
 
 def _init(options: argparse.Namespace, output: Output) -> None:
@@ -134,7 +125,7 @@ def _init(options: argparse.Namespace, output: Output) -> None:
         lines=[
             f"region {config.region} is created; its first node is {config.node}",
             f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
-            f"start the node: keycluster node run --config {options.config}",
+            f"start the node: {start_command(options.config)}",
         ],
     )
 
@@ -163,7 +154,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
         {"Region": config.region, "Node": config.node},
         lines=[
             f"{config.node} is admitted to region {config.region}",
-            f"start the node: keycluster node run --config {options.config}",
+            f"start the node: {start_command(options.config)}",
         ],
     )
 
@@ -176,4 +167,4 @@ def _recover(options: argparse.Namespace, output: Output) -> None:
     recover_region(config, environment=environment, is_agreed=options.yes, output=output)
     if not output.json:
         print(f"\n{config.node} is the only voter of region {config.region} now")
-        print(f"start the node: keycluster node run --config {options.config}")
+        print(f"start the node: {start_command(options.config)}")

@@ -1,4 +1,4 @@
-"""The part of `keycluster node remove` that keeps a node's audit records from being lost unnoticed."""
+"""The parts of `keycluster node remove` that concern the node's disk: its audit records and its secrets."""
 
 import argparse
 import sys
@@ -18,6 +18,12 @@ STALLED_MAX: Final = 6
 """After this many requests in a row that leave no fewer records in the spool, delivery counts as stuck."""
 DRAIN_S: Final = 30.0
 """The extra timeout for a removal, in which the node delivers its remaining audit records."""
+OUTSIDE_SECRETS: Final = (
+    "the bucket's access key, which can erase the archive, and any other secret in the environment file",
+    "the private key of your own certificate, if you have one; revoke the certificate too",
+    "the seals' secrets: a Tang server's keys, a token's PIN, or the access key of a KMS seal",
+    "the credentials of a mounted archive or trail, and any endpoints file or share that was left on the machine",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,19 +3,24 @@
 The nodes in the endpoints file report the membership, and members that are missing from the file are asked too.
 """
 
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, TypeVar
 
 import anyio
+import anyio.to_thread
 
-from keycluster import Endpoints, NodeAddress, errors
+from keycluster import Endpoints, KeyClient, NodeAddress, errors
 from keycluster.cli.common.connection import client_for, refused
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.readiness import SEALED_S_MAX, is_sealed
 from keycluster.client.endpoints import split_address
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.admin import MemberStatus, NodeStatusResponse
-from keycluster.health.region import RegionHealth, assess
+from keycluster.health.region import SEALED, AddressTest, RegionHealth, assess
+
+T = TypeVar("T")
 
 STATUS_S_MAX: Final = 3.0
 POLL_S: Final = 0.25
@@ -41,14 +46,16 @@ class RegionReports:
 
     region: Endpoints
     answers: dict[str, NodeReport] = field(default_factory=dict)
+    address: AddressTest | str = "the test didn't finish"
 
     @property
     def health(self) -> RegionHealth:
-        return assess(
+        health = assess(
             {address.node: address.az for address in self.region.nodes},
             [answer.status for answer in self.answers.values() if answer.status is not None],
             {name: answer.trouble for name, answer in self.answers.items()},
         )
+        return replace(health, address=self.address)
 
     @property
     def members(self) -> Mapping[str, MemberStatus]:
@@ -82,6 +89,33 @@ class RegionReports:
         # Statuses from different moments would show a lag, or two leaders.
         await self._ask(self._addresses(only_testing=False), STATUS_S_MAX)
 
+    async def ask_region(self, call: Callable[[KeyClient], Awaitable[T]]) -> T | str:
+        """Returns a serving node's response, or the reason why there is none."""
+        serving = [one for one in self.answers.values() if one.status and one.status.serving]
+        if not serving:
+            return "no node serves"
+        # An older release would omit the public address, and not say that it can't know it.
+        current = [one for one in serving if one.status and one.status.condition]
+        region = replace(self.region, nodes=tuple(one.address for one in current or serving if one.address))
+        try:
+            async with client_for(region, STATUS_S_MAX) as client:
+                return await call(client)
+        except errors.KeyclusterError as error:
+            return str(error)
+
+    async def test_address(self) -> None:
+        """Sets `address`. It needs a stored access key."""
+        health, nodes = self.health, await self.ask_region(lambda client: client.list_nodes())
+        if isinstance(nodes, str):
+            self.address = nodes
+        elif not any(node.serves and node.condition for node in health.nodes):
+            self.address = "the nodes' release is too old to have one"
+        else:
+            from keycluster.cli.region.address_probe import try_address
+
+            now = health.newest.cluster_time if health.newest else None
+            self.address = await try_address(nodes.public_address, self.region, health, now=now or time.time())
+
     def _addresses(self, *, only_testing: bool) -> list[NodeAddress]:
         return [
             answer.address
@@ -105,6 +139,9 @@ class RegionReports:
                 answer = NodeReport(None, str(error), refuses=True)
             except (errors.KeyClientError, CommandFailed) as error:
                 answer = NodeReport(None, str(error))
+                with anyio.move_on_after(SEALED_S_MAX):
+                    if await anyio.to_thread.run_sync(is_sealed, address.host, address.port, abandon_on_cancel=True):
+                        answer = NodeReport(None, SEALED)
             self.answers[address.node] = answer
 
         async with anyio.create_task_group() as group:

@@ -14,8 +14,8 @@ import trio
 
 from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
 from keycluster.cli.common.file_kinds import FileKind
-from keycluster.cli.common.node_process import failure_of, open_node
-from keycluster.cli.common.node_setup import check_owner, config_and_environment, hardened
+from keycluster.cli.common.node_process import failure_of, load_node, open_node
+from keycluster.cli.common.node_setup import check_owner, hardened
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.server_process import set_up_logging
 from keycluster.cluster import features
@@ -46,7 +46,7 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     """Creates an operator access key through the stopped node, and saves it. Raises CommandFailed or OSError."""
     hardening = hardened()
     set_up_logging("error", json=output.json)
-    config, environment = config_and_environment(options)
+    config, environment, _ = load_node(options.config)
     check_owner(config.data)
     path: Path = options.save
     if os.path.lexists(path) or os.path.lexists(_ca_file(path)):

@@ -7,7 +7,7 @@ from typing import Final
 from keycluster.cli.common.connection import read_region
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.common.readiness import check_ready, monitoring_url
+from keycluster.cli.common.readiness import check_ready, is_sealed, monitoring_url
 
 DESCRIPTION: Final = (
     "Requests /ready from a node's monitoring port. The exit status is 0 if the node is ready, and otherwise 1, with "
@@ -29,28 +29,33 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _run(options: argparse.Namespace, output: Output) -> None:
     if options.config is not None:
-        urls = [_configured_url(options.config)]
+        _check_configured(options.config)
     else:
-        urls = [options.url] if options.dir is None else _dev_urls(options.dir)
-    for url in urls:
-        check_ready(url)
+        for url in [options.url] if options.dir is None else _dev_urls(options.dir):
+            check_ready(url)
     output.result({"Ready": True}, lines=["ready"])
 
 
-def _configured_url(path: Path) -> str:
-    from keycluster.node.config import ConfigError, config_of, read_toml
+def _check_configured(path: Path) -> None:
+    from keycluster.node.addresses import split_address
+    from keycluster.node.config import ConfigError, NodeConfig, config_of, read_toml
     from keycluster.node.hsm.config import hsm_config_of, is_hsm_config
 
     try:
         table = read_toml(path.read_bytes())
-        metrics = (hsm_config_of if is_hsm_config(table) else config_of)(table, folder=path.absolute().parent).metrics
+        config = (hsm_config_of if is_hsm_config(table) else config_of)(table, folder=path.absolute().parent)
     except OSError as error:
         raise CommandFailed(f"{path}: {error.strerror}") from None
     except ConfigError as error:
         raise CommandFailed(f"{path}: {error}") from None
-    if metrics is None:
+    if config.metrics is None:
         raise CommandFailed(f"{path} disables the monitoring port", hint="set `listen` in [metrics]")
-    return monitoring_url(metrics)
+    try:
+        check_ready(monitoring_url(config.metrics))
+    except CommandFailed:
+        if config.metrics.tls and isinstance(config, NodeConfig) and is_sealed(*split_address(config.native.listen)):
+            raise CommandFailed("not ready: sealed", hint="the node's log gives the reason") from None
+        raise
 
 
 def _dev_urls(directory: Path) -> list[str]:

@@ -22,7 +22,8 @@ from keycluster.cli.common.store_status import verified_line
 from keycluster.cli.region.node_reports import STATUS_S_MAX, NodeReport, RegionReports
 from keycluster.cluster.wire.admin import NodeStatusResponse, RegionLink
 from keycluster.health.catalogue import problems
-from keycluster.health.checks.availability import restart_warning
+from keycluster.health.checks.availability import UNSEAL, restart_warning
+from keycluster.health.region import NodeHealth
 
 
 @dataclass(slots=True)
@@ -50,6 +51,8 @@ class RegionView(RegionReports):
     def verdict(self) -> str:
         """Returns the summary line."""
         name, newest = self.region.region, self.newest
+        if not self.serves and (sealed := self.health.sealed_text):
+            return f"{name} does not serve: {sealed}. {UNSEAL}"
         if newest is None:
             troubles = "; ".join(sorted({answer.trouble for answer in self.answers.values()})) or "the file names none"
             if self.is_refused:
@@ -124,12 +127,16 @@ class RegionView(RegionReports):
     def _node(self, name: str, az: str, is_listed: bool) -> dict[str, Any]:
         answer = self.answers.get(name, NodeReport(None, "not asked"))
         status, member = answer.status, self.members.get(name)
+        node = NodeHealth(name, az, status=status, trouble=answer.trouble)
         return {
             "id": name,
             "az": az,
             "role": status.role if status is not None else member.role if member is not None else None,
             "reachable": status is not None,
             "trouble": answer.trouble or None,
+            "sealed": node.is_sealed,
+            "release": node.release,
+            "pending_release": node.pending_release,
             "applied_index": status.applied_index if status is not None else None,
             "lease": status is not None and status.serving,
             "warnings": list(status.warnings) if status is not None else [],
@@ -172,7 +179,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
             for link in view.links:
                 print(link_line(link))
     output.table(
-        ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES"],
+        ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES", "RELEASE"],
         [_row(name, region, node) for name, region in summary.items() for node in region["nodes"]],
         value={"regions": summary},
     )
@@ -192,7 +199,7 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
     elif node["reachable"]:
         condition = "serves" if node["lease"] else "does not serve"
     else:
-        condition = "does not answer"
+        condition = "sealed" if node["sealed"] else "does not answer"
     version = "-"
     if region["version"] is not None and node["version"] is not None:
         newer = "" if node["version"] == region["version"] else f" (knows {node['version']})"
@@ -207,6 +214,7 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
         version,
         _audit(node),
         _processes(node["request_servers"]),
+        (node["release"] or "-") + (" (restart due)" if node["pending_release"] else ""),
     ]
 
 
@@ -230,6 +238,12 @@ def _minute(moment: float) -> str:
 
 
 async def _ask_all(views: Sequence[RegionView], seconds_max: float) -> None:
+    async def ask(view: RegionView) -> None:
+        await view.collect(seconds_max)
+        if len(view.members) > 1 and view.region.credentials.secret_access_key:
+            with anyio.move_on_after(seconds_max):
+                await view.test_address()
+
     async with anyio.create_task_group() as group:
         for view in views:
-            group.start_soon(view.collect, seconds_max)
+            group.start_soon(ask, view)

@@ -2,16 +2,24 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from typing import Final
 
 from keycluster.client.command_lines import cli
 from keycluster.health.findings import Finding, Severity, counted
 from keycluster.health.limits import LAG_ENTRIES_MAX
 from keycluster.health.region import NodeHealth, RegionHealth
 
+UNSEAL: Final = (
+    "Make a seal available, such as the Tang server, or enter the passphrase. A sealed node keeps trying, and "
+    "`systemctl status keycluster` or its log gives the reason."
+)
+
 
 def quorum(region: RegionHealth) -> Iterator[Finding]:
     voters, responding = len(region.voters), sum(node.status is not None for node in region.voters)
-    if region.newest is None:
+    if region.sealed_text and region.leader is None and responding < region.quorum:
+        yield Finding(Severity.CRITICAL, f"the region has no quorum: {region.sealed_text}", UNSEAL)
+    elif region.newest is None:
         troubles = "; ".join(sorted({node.trouble for node in region.nodes} - {""}))
         problem = ": ".join(filter(None, ("no node responds", troubles)))
         yield Finding(Severity.CRITICAL, problem, "Start the nodes, and check the network and the endpoints file.")
@@ -30,12 +38,17 @@ def quorum(region: RegionHealth) -> Iterator[Finding]:
         yield Finding(Severity.CRITICAL, f"{region.leader.id} leads, but no node serves", remedy)
     elif responding <= region.quorum and responding < voters:
         problem = f"one more failure would stop the region: {responding} of {voters} voters respond"
-        yield Finding(Severity.WARNING, problem, "Restart or replace the missing voters.")
+        yield Finding(
+            Severity.WARNING, problem, UNSEAL if region.sealed_text else "Restart or replace the missing voters."
+        )
 
 
 def nodes(region: RegionHealth) -> Iterator[Finding]:
     running = {node.id for node in region.nodes if node.status is not None}
     for node in region.nodes:
+        if node.is_sealed:
+            yield Finding(Severity.WARNING, f"{node.id} is sealed", UNSEAL)
+            continue
         if node.status is None:
             problem = ": ".join(filter(None, (f"{node.id} doesn't respond", node.trouble)))
             remedy, command = "Check its machine and its log, and restart it.", ""
@@ -102,7 +115,12 @@ def restart(region: RegionHealth) -> Iterator[Finding]:
         yield Finding(
             Severity.CRITICAL, warning, "Keep all nodes running until a seal works on each.", is_reported=True
         )
+    yield from _start_checks(region)
     for node, status in region.statuses():
+        if [seal.state for seal in status.seals] == ["ok"]:
+            problem = f"it can start only while its one seal, {status.seals[0].name}, is available"
+            remedy = "Add a spare, such as a second Tang server: `keycluster seal change --add` on its machine."
+            yield Finding(Severity.ADVICE, problem, remedy, nodes=(node,))
         untested = [seal for seal in status.seals if seal.state == "untested"]
         if any(seal.state == "ok" for seal in status.seals):
             continue
@@ -116,3 +134,21 @@ def restart(region: RegionHealth) -> Iterator[Finding]:
             problem = "; ".join(f"seal {seal.name} is untested: {seal.reason}" for seal in untested)
             remedy = "Add a second seal that a running node can test, such as Tang: `keycluster seal change --add`."
             yield Finding(Severity.UNKNOWN, problem, remedy, nodes=(node,))
+
+
+def _start_checks(region: RegionHealth) -> Iterator[Finding]:
+    """A start-up check that fails is in its node's own warnings."""
+    prove = (
+        "Run `keycluster config check` on its machine. Then prove it while the other nodes serve: restart the node or, "
+        "for a unit or a mount, reboot the machine."
+    )
+    for node in region.nodes:
+        if node.inspection is None:
+            continue
+        if node.release is None:
+            problem = "the node's release is too old to check its environment file and its service"
+            yield Finding(Severity.UNKNOWN, problem, "Finish the upgrade.", nodes=(node.id,), topic="unchecked")
+        for text in node.inspection.start_unchecked:
+            yield Finding(Severity.UNKNOWN, text, prove, nodes=(node.id,), topic="unchecked")
+        for text in node.inspection.start_advice:
+            yield Finding(Severity.ADVICE, text, "", nodes=(node.id,))

@@ -35,10 +35,25 @@ def address(region: RegionHealth) -> Iterator[Finding]:
     if (node := _only_node_at(test.url, region)) is not None:
         problem = f"{test.url} is the address of {node} alone, so AWS clients fail with that node"
         yield Finding(Severity.WARNING, problem, BALANCE, set_address, is_setup=True)
+    else:
+        yield from _coverage(test, region)
     if not test.url.startswith("https:"):
         problem = f"{test.url} has no TLS, so plaintexts and data keys cross the network in the clear"
         remedy = "Set tls = true in [aws] on all nodes, and set an https address."
         yield Finding(Severity.CRITICAL, problem, remedy, set_address, is_setup=True)
+
+
+def _coverage(test: AddressTest, region: RegionHealth) -> Iterator[Finding]:
+    """A learner may be meant only for the clients near it."""
+    remedy = "Add it to the load balancer or the DNS name, unless that deliberately prefers other nodes."
+    for node in region.nodes:
+        if node.serves and node.release is None:
+            problem = f"the node's release is too old to tell whether {test.url} leads to it"
+            yield Finding(Severity.UNKNOWN, problem, "Finish the upgrade.", nodes=(node.id,), topic="coverage")
+        elif node.id in test.missed:
+            severity = Severity.WARNING if node.role == "voter" else Severity.ADVICE
+            problem = f"none of {test.attempts} requests to {test.url} reached it"
+            yield Finding(severity, problem, remedy, cli("config", "haproxy"), (node.id,), topic="coverage")
 
 
 def _only_node_at(url: str, region: RegionHealth) -> str | None:

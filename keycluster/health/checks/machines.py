@@ -46,3 +46,19 @@ def disks(region: RegionHealth) -> Iterator[Finding]:
         elif free < DISK_FREE_BYTES_MIN:
             problem = f"the data directory's disk has only {free >> 20:,} MiB left"
             yield Finding(Severity.WARNING, problem, FREE_SPACE, nodes=(node.id,))
+
+
+def releases(region: RegionHealth) -> Iterator[Finding]:
+    """Different region versions, and `hold_version`, are in the nodes' own warnings."""
+    running = {node.id: node.release for node in region.nodes if node.status is not None}
+    if len(set(running.values())) > 1:
+        each = ", ".join(f"{node} {release or 'one before 0.5.0'}" for node, release in running.items())
+        remedy = "Install one release on all machines, and restart one node at a time."
+        yield Finding(Severity.WARNING, f"the nodes run different releases: {each}", remedy)
+    elif None in running.values():
+        yield Finding(Severity.UNKNOWN, "nodes before release 0.5.0 don't report theirs", "Upgrade them.")
+    for node in region.nodes:
+        if node.pending_release:
+            problem = f"it runs {node.release}, but {node.pending_release} is installed"
+            remedy = "Restart one node at a time, so that a power cut isn't the new release's first start."
+            yield Finding(Severity.WARNING, problem, remedy, nodes=(node.id,))

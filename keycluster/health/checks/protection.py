@@ -36,6 +36,13 @@ def backups(region: RegionHealth) -> Iterator[Finding]:
             yield Finding(Severity.WARNING, problem, remedy, nodes=(node,), is_setup=True)
     if not found:
         yield from _exposure(status, status.backups)
+    if status.backups.has_keys_in_hsms is None:
+        problem = "the leader's release is too old to tell whether any keys are in HSMs"
+        yield Finding(Severity.UNKNOWN, problem, "Finish the upgrade.", topic="hsm")
+    elif status.backups.has_keys_in_hsms:
+        problem = "the material of keys in custom key stores, which only the backups of their HSM clusters have"
+        remedy = "Have each cluster's officer check its backups with `keycluster hsm status`."
+        yield Finding(Severity.UNKNOWN, problem, remedy, topic="hsm")
 
 
 def backup_findings(status: NodeStatusResponse) -> Iterator[Finding]:

@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from keycluster import KeyClient, SyncKeyClient
-from keycluster.cli.common.startup import addresses as startup_addresses
 from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
 from keycluster.client.errors import NodeNotTrusted, NodesUnreachable
 from keycluster.client.hsm.connection import Connection, ConnectionLost
@@ -20,6 +19,7 @@ from keycluster.cluster.dialling import resolver
 from keycluster.cluster.dialling.proxy import VARIABLE, ProxyMalformed, configured_proxy
 from keycluster.cluster.dialling.resolver import RESOLVER, excluding_lookups
 from keycluster.cluster.environment import DialError
+from keycluster.node.startup import addresses as startup_addresses
 from keycluster.node.system.environment import RealDisk
 from keycluster.node.system.known_addresses import FILE_NAME, keep_addresses, load_addresses
 from keycluster.node.system.network import RealNetwork, dial_https

@@ -21,11 +21,11 @@ def member(name, *, role="voter", az=None, host=None):
 def condition(**changes):
     inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False)
     fields = {"peers_connected": NAMES, "clock_offset_seconds": 0.0, "disk_free_bytes": 1 << 40}
-    return NodeCondition(**fields | {"inspection": inspection} | changes)
+    return NodeCondition(**fields | {"inspection": inspection, "release": "0.5.0"} | changes)
 
 
 def backups(**changes):
-    fields = {"recovery_key": "k", "records_backups": True, "last_backup": NOW}
+    fields = {"recovery_key": "k", "records_backups": True, "last_backup": NOW, "has_keys_in_hsms": False}
     return BackupStatus(**fields | {"exposure": BackupExposure(keys=0, materials=0)} | changes)
 
 

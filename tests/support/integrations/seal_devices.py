@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.support.paths import TESTS
 from tests.support.ports import free_port
 from tests.support.programs import program
-from tests.support.runbook.page import blocks
+from tests.support.site.page import blocks
 from tests.support.waiting import wait_for
 
 PAGE = (TESTS.parent / "docs/operate/seals.md").read_text()

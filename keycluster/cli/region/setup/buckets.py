@@ -4,17 +4,12 @@ import argparse
 import os
 import re
 from collections.abc import Iterator, Mapping
-from typing import Final
 
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.common.startup.stores import CREDENTIALS
 from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.cluster.environment import BUCKET_VARIABLES, bucket_variables
-
-FILE_NAME: Final = "environment"
-_COPIED: Final = ("AWS_SESSION_TOKEN", "AWS_CA_BUNDLE", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy")
-"""Variables that the test of the bucket depends on, so the service needs them too."""
+from keycluster.node.system.variables import CREDENTIALS, ROUTE, SESSION_TOKEN, overridden
 
 
 def with_options(variables: Mapping[str, str], options: argparse.Namespace) -> dict[str, str]:
@@ -48,7 +43,7 @@ def collect_variables(
 ) -> dict[str, str]:
     """Returns a new node's variables: the stored ones, overridden by a member's, this process's, and the options."""
     variables = {**stored, **{name: value for name, value in region.items() if name in BUCKET_VARIABLES}}
-    own = {name: os.environ[name] for name in (*CREDENTIALS, *_COPIED) if os.environ.get(name)}
+    own = {name: os.environ[name] for name in (*CREDENTIALS, SESSION_TOKEN, *ROUTE) if os.environ.get(name)}
     variables = with_options(_overridden(variables, own | bucket_variables(os.environ)), options)
     key_id, secret = CREDENTIALS
     if key_id not in variables or secret not in variables:
@@ -58,8 +53,8 @@ def collect_variables(
         variables[key_id] = dialogue.ask("The bucket's access key id", option=key_id, default=variables.get(key_id))
         typed = {key_id: variables[key_id], secret: dialogue.ask_secret("Its secret access key")}
         variables = _overridden(variables, typed)
-    if "AWS_SESSION_TOKEN" in variables:
-        dialogue.warn("the bucket's credentials are temporary, and a node can't refresh them")
+    if SESSION_TOKEN in variables:
+        dialogue.warn("the bucket's credentials are temporary, so replace them in the environment file in time")
     return variables
 
 
@@ -68,8 +63,8 @@ def _overridden(variables: Mapping[str, str], given: Mapping[str, str]) -> dict[
         raise CommandFailed(f"{unfit[0]} has a line break or a control character")
     merged = dict(variables)
     if any(name in given and given[name] != variables.get(name) for name in CREDENTIALS):
-        merged.pop("AWS_SESSION_TOKEN", None)  # It is valid only with the previous key.
-    merged |= {**given, **bucket_variables(given)}
+        merged.pop(SESSION_TOKEN, None)  # It is valid only with the previous key.
+    merged = overridden(merged, {**given, **bucket_variables(given)})
     if given.get("AWS_CA_BUNDLE"):
         merged["AWS_CA_BUNDLE"] = os.path.abspath(given["AWS_CA_BUNDLE"])
     return merged
@@ -78,5 +73,6 @@ def _overridden(variables: Mapping[str, str], given: Mapping[str, str]) -> dict[
 def environment_text(variables: Mapping[str, str]) -> str:
     """Formats variables so that both systemd and a shell read them unchanged."""
     escaped = {name: re.sub(r'([\\"$`])', r"\\\1", value) for name, value in variables.items()}
-    head = "# The environment of keycluster.service. It has secrets. After a change, restart the node.\n"
+    head = "# The environment of keycluster.service. It has secrets.\n"
+    head += "# The node reloads the bucket's credentials and address. After other changes, restart it.\n"
     return head + "".join(f'{name}="{value}"\n' for name, value in escaped.items())

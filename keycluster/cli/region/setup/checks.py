@@ -16,9 +16,7 @@ import trio
 
 from keycluster.cli.common.installation import SYSTEM_PATH
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.common.startup.checks import check_startup
-from keycluster.cli.common.startup.findings import Finding, warning
-from keycluster.cli.common.startup.stores import REQUEST_S_MAX
+from keycluster.cli.common.seal_check import check_with_seals
 from keycluster.cli.region.setup.certificates import is_valid_for
 from keycluster.cli.region.setup.plan import Goal, Plan
 from keycluster.cli.region.setup.questions import Dialogue
@@ -29,6 +27,8 @@ from keycluster.node.addresses import split_address
 from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.config import NodeConfig, SealConfig, SealKind
 from keycluster.node.seal_config import CREDENTIALS_VARIABLE, reads_credential
+from keycluster.node.startup.findings import Finding, NextStart, warning
+from keycluster.node.startup.stores import REQUEST_S_MAX
 from keycluster.node.system.environment import open_bucket
 
 CONNECT_S_MAX: Final = 5.0
@@ -40,9 +40,9 @@ _SECRET_NAME: Final = re.compile(r"(?:.*_)?(?:TOKEN|SECRET|SECRET_ID|PASSWORD|PA
 
 
 def check_plan(
-    plan: Plan, directory: Path, dialogue: Dialogue, environment: Environment, *, has_service: bool
+    plan: Plan, config_file: Path, dialogue: Dialogue, environment: Environment, *, has_service: bool
 ) -> dict[str, bytes]:
-    """Returns the seals' files, tested, for the configuration's `directory`. Raises CommandFailed with all errors.
+    """Returns the seals' files, tested, for the configuration's directory. Raises CommandFailed with all errors.
 
     Call it as the node's user.
     """
@@ -51,13 +51,14 @@ def check_plan(
     try:
         for server in plan.seals.tang_servers.values():
             # An existing file may be the only way to open other data.
-            kept = environment.disk.read(directory / server.file_name)
+            kept = environment.disk.read(config_file.with_name(server.file_name))
             files[server.file_name] = kept or server.new_secret(environment.entropy)
     except CommandFailed as failure:
         raise CommandFailed(f"{failure.message}; nothing was changed", hint=failure.hint) from None
     with tempfile.TemporaryDirectory() as staging:
         config = _staged(plan, files, Path(staging))
-        findings += check_startup(config, variables=plan.variables, writes_probe=True)
+        start = NextStart(config=config, config_file=config_file, variables=plan.variables, writes_probe=True)
+        findings += check_with_seals(start)
     if plan.goal is Goal.CREATE and not any(finding.is_error for finding in findings):
         findings += [*_check_name_is_new(plan), *_check_certificate(plan)]
     for finding in findings:
@@ -123,8 +124,9 @@ def _check_seal_settings(plan: Plan) -> Iterator[Finding]:
 
 
 async def _check_reachability(plan: Plan) -> list[Finding]:
-    host, _ = split_address(plan.config.peer.advertised)
-    findings = list(await _check_own_host(host))
+    host, port = split_address(plan.config.peer.advertised)
+    own, same = await _addresses_of(host), set[str]()
+    findings = _check_own_host(host, own)
     failures: dict[str, str] = {}
 
     async def connect(address: str) -> None:
@@ -136,28 +138,44 @@ async def _check_reachability(plan: Plan) -> list[Finding]:
             except (OSError, ValueError) as error:
                 failures[address] = getattr(error.__cause__ or error, "strerror", None) or "no connection"
 
+    async def compare(address: str) -> None:
+        other_host, other_port = split_address(address)
+        if other_port == port and own & await _addresses_of(other_host):
+            same.add(address)
+
     async with trio.open_nursery() as nursery:
         for address in plan.peer_addresses:
             nursery.start_soon(connect, address)
+            nursery.start_soon(compare, address)
+    # A machine that replaces a dead member may have its address.
+    for address in sorted(same - failures.keys() if any(map(_is_local, own)) else same):
+        findings.append(Finding(f"--host {host} is the member at {address}: give this machine's own name or address"))
     is_cut_off = len(failures) == len(plan.peer_addresses)
     texts = (f"the member at {address} is unreachable from here ({why})" for address, why in sorted(failures.items()))
     return findings + [Finding(text, is_error=is_cut_off) for text in texts]
 
 
-async def _check_own_host(host: str) -> list[Finding]:
-    found = []
+async def _addresses_of(host: str) -> set[str]:
     with trio.move_on_after(LOOKUP_S_MAX), suppress(OSError, UnicodeError):
-        found = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    if not found:
+        return {str(found[4][0]) for found in await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)}
+    return set()
+
+
+def _is_local(address: str) -> bool:
+    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+        probe.bind((address, 0))
+        return True
+    return False
+
+
+def _check_own_host(host: str, addresses: set[str]) -> list[Finding]:
+    if not addresses:
         return [Finding(f"the host name {host} doesn't resolve: give --host a name or address that others reach")]
-    addresses = [ipaddress.ip_address(str(address[0]).partition("%")[0]) for *_, address in found]
-    if all(address.is_loopback for address in addresses) and "." not in host:
+    if all(ipaddress.ip_address(address).is_loopback for address in addresses) and "." not in host:
         return [warning(f"{host} resolves only to loopback here: other machines must be able to resolve it too")]
-    for family, *_, address in found:
-        with suppress(OSError), socket.socket(family) as probe:
-            probe.bind(address)
-            return []
-    return [warning(f"{host} is {addresses[0]}, which this machine doesn't have: that works only behind NAT")]
+    if any(map(_is_local, addresses)):
+        return []
+    return [warning(f"{host} is {min(addresses)}, which this machine doesn't have: that works only behind NAT")]
 
 
 def _check_certificate(plan: Plan) -> Iterator[Finding]:
@@ -182,6 +200,6 @@ def _check_name_is_new(plan: Plan) -> Iterator[Finding]:
         return
     if region in (found[1] for name in directories if (found := REGION_DIRECTORY.fullmatch(name.rstrip("/")))):
         yield Finding(
-            f"{archive.objects} has the archive of an existing region {region}: join it with --join, restore it after "
-            "--prepare, or choose another name or bucket"
+            f"{archive.objects} has the archive of an existing region {region}: join it with --join, restore it with "
+            "--restore, or choose another name or bucket"
         )

@@ -4,18 +4,20 @@ import argparse
 from pathlib import Path
 from typing import Final
 
+from keycluster.cli.backup.sources import add_archive_options
 from keycluster.cli.common.arguments import public_url
 from keycluster.cli.common.installation import CONFIG, DATA
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.common.recovery_shares import add_share_options
+from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
 
 DESCRIPTION: Final = (
-    "Turns this machine into a node: writes its configuration, creates or joins a region, and starts the service. Run "
-    "it as root. On a terminal it asks for the settings that no option gives. It first tests the seals, the buckets "
-    "and the addresses. It never replaces a configuration or a node, so run it again after an interruption. The "
-    "buckets' credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, --env-file, or a prompt."
+    "Turns this machine into a node: writes its configuration, creates, joins or restores a region, and starts the "
+    "service. Run it as root. On a terminal it asks for the settings that no option gives. It first tests the seals, "
+    "the buckets and the addresses. It never replaces a configuration or a node, so run it again after an "
+    "interruption. "
+    "The buckets' credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, --env-file, or a prompt."
 )
 SEAL_HELP: Final = (
     "a seal, which unlocks the node at each start: tang:URL[#THUMBPRINT], key-file[:PATH], passphrase, or file:TOML "
@@ -30,6 +32,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     goal = parser.add_mutually_exclusive_group()
     goal.add_argument("--new-region", metavar="NAME", help="create a region, with this machine as its first node")
     goal.add_argument("--join", action="store_true", help="join a region, and copy its settings; needs a token")
+    goal.add_argument(
+        "--restore",
+        metavar="SOURCE",
+        help="restore a lost region and its settings from its bucket (s3://BUCKET), an archive, a backup, or the data "
+        "directory of a stopped node",
+    )
     goal.add_argument("--prepare", metavar="REGION", help="only write the configuration, for `region restore`")
     parser.add_argument(
         "--token-file", type=Path, metavar="FILE", help="the join token (default: the first line of standard input)"
@@ -69,7 +77,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--ca-file", type=Path, metavar="FILE", help="the CA certificates (PEM) that verify the public address"
     )
 
-    region = parser.add_argument_group("a new region")
+    region = parser.add_argument_group("a new or restored region")
     region.add_argument(
         "--account", default=DEFAULT_ACCOUNT, metavar="DIGITS", help=f"the first account (default: {DEFAULT_ACCOUNT})"
     )
@@ -80,6 +88,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="the endpoints file to create, with the only copy of the first access key (default: ~/region.json)",
     )
     add_share_options(region)
+    add_asking_options(region)
+    region.add_argument("--region", metavar="NAME", help="the region to restore, if SOURCE doesn't tell")
+    add_archive_options(parser)
 
     other = parser.add_argument_group("without systemd")
     other.add_argument("--no-service", action="store_true", help="work as the current user, and start nothing")
@@ -91,10 +102,13 @@ def _run(options: argparse.Namespace, output: Output) -> None:
         raise CommandFailed(f"--config needs --no-service: the service reads {CONFIG}", status=2)
     if (options.certificate is None) != (options.private_key is None):
         raise CommandFailed("give --certificate and --private-key together", status=2)
-    if options.token_file is not None and (options.new_region or options.prepare):
+    if options.token_file is not None and (options.new_region or options.prepare or options.restore):
         raise CommandFailed("--token-file is for --join", status=2)
+    for name in ("region", "shares_file", "until", "lose_later_keys", "partial", "trust_log"):
+        if getattr(options, name) and not options.restore:
+            raise CommandFailed(f"--{name.replace('_', '-')} is for --restore", status=2)
     options.join = options.join or options.token_file is not None
-    if options.public_address is not None and (options.join or options.prepare):
+    if options.public_address is not None and (options.join or options.prepare or options.restore):
         hint = "`keycluster region address set` changes the address of an existing one"
         raise CommandFailed("--public-address is for a new region", hint=hint, status=2)
     if options.ca_file is not None and not (options.public_address or "").startswith("https:"):

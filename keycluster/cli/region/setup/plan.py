@@ -14,6 +14,7 @@ import trio
 
 from keycluster.cli.common.installation import DATA
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
 from keycluster.cli.region.join_tokens import read_token
 from keycluster.cli.region.setup import buckets
 from keycluster.cli.region.setup.certificates import read_ca_file
@@ -50,6 +51,7 @@ class Goal(Enum):
     CREATE = "create"
     JOIN = "join"
     PREPARE = "prepare"
+    RESTORE = "restore"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +70,8 @@ class Plan:
     public_address: str | None = None
     ca_certificates: str = ""
     """The CAs that verify the public address, in PEM."""
+    own_table: dict[str, Any] = field(default_factory=dict)
+    """The settings of a new configuration that are this node's alone."""
 
 
 def make_plan(
@@ -82,7 +86,7 @@ def make_plan(
     `existing` and `stored` are the configuration and the variables of an earlier attempt, or the operator's own.
     """
     # Options on the command line show that the operator knows them, so then only required settings are asked for.
-    is_guided = dialogue.can_ask and not (options.new_region or options.join or options.prepare)
+    is_guided = dialogue.can_ask and not (options.new_region or options.join or options.prepare or options.restore)
     goal = _goal(options, existing, dialogue)
     options.join = goal is Goal.JOIN
     token = _token(options) if goal is Goal.JOIN else None
@@ -120,6 +124,7 @@ def contradictions(options: argparse.Namespace, config: NodeConfig, seal_tables:
     for option, wanted, found in (
         ("--new-region", options.new_region, config.region),
         ("--prepare", options.prepare, config.region),
+        ("--region", options.region, config.region),
         ("--node", options.node, config.node),
         ("--az", options.az, config.az),
         ("--host", options.host, split_address(config.peer.advertised)[0]),
@@ -161,6 +166,8 @@ def join_failure(error: JoinFailed) -> CommandFailed:
 
 def _goal(options: argparse.Namespace, existing: NodeConfig | None, dialogue: Dialogue) -> Goal:
     """A region is never created by default: a second one of the same name would split its users."""
+    if options.restore:
+        return Goal.RESTORE
     if options.new_region or options.prepare or options.join:
         return Goal.CREATE if options.new_region else Goal.PREPARE if options.prepare else Goal.JOIN
     region = "a region" if existing is None else f"region {existing.region}"
@@ -218,16 +225,28 @@ def _new_plan(
     table |= {"data": str((options.data or DATA).absolute()), "seal": seals.tables, **_listeners(options)}
     try:
         inherited = {} if preview is None else read_shared_settings(preview.settings)
-        for settings in (inherited, _chosen_settings(options)):
-            for name, value in settings.items():
-                table[name] = table.get(name, {}) | value if isinstance(value, dict) else value
-        if options.no_bucket:
-            table.pop("audit", None)
-        _check_archive(options, inherited.get("archive", {}).get("objects"), dialogue)
-        config = config_of(table, folder=options.config.absolute().parent)
+    except ValueError as error:
+        raise CommandFailed(str(error), status=2) from None
+    _check_archive(options, inherited.get("archive", {}).get("objects"), dialogue)
+    return Plan(goal, *merged_config(table, inherited, options), seals, own_table=table)
+
+
+def merged_config(
+    own: dict[str, Any], inherited: dict[str, Any], options: argparse.Namespace
+) -> tuple[NodeConfig, str]:
+    """Returns a configuration and its text: the node's own settings, the region's, and above both the options."""
+    table = dict(own)
+    for settings in (inherited, _chosen_settings(options)):
+        for name, value in settings.items():
+            table[name] = table.get(name, {}) | value if isinstance(value, dict) else value
+    if options.no_bucket:
+        table.pop("audit", None)
+    elif options.bucket:  # Retention is only for a directory.
+        table["audit"] = {name: value for name, value in table["audit"].items() if not name.startswith("keep_")}
+    try:
+        return config_of(table, folder=options.config.absolute().parent), config_text(table)
     except (ConfigError, ValueError) as error:
         raise CommandFailed(str(error), status=2) from None
-    return Plan(goal, config, config_text(table), seals)
 
 
 def _check_archive(options: argparse.Namespace, archive: str | None, dialogue: Dialogue) -> None:
@@ -242,7 +261,7 @@ def _check_archive(options: argparse.Namespace, archive: str | None, dialogue: D
 
 def _first_node(options: argparse.Namespace, dialogue: Dialogue, *, is_guided: bool) -> dict[str, Any]:
     """Asks for the settings that later nodes copy, and returns the top-level ones."""
-    region = options.new_region or options.prepare
+    region = options.new_region or options.prepare or options.region
     region = region or dialogue.ask(
         "Name of the region, as in on-prem-1",
         option="--new-region",
@@ -253,7 +272,7 @@ def _first_node(options: argparse.Namespace, dialogue: Dialogue, *, is_guided: b
         option="--az",
         check=lambda name: check_name("az", name, NAME, NAME_TEXT),
     )
-    if options.bucket is None and not options.no_bucket:
+    if options.bucket is None and not options.no_bucket and not options.restore:
         question = "Bucket for the audit trail and the archive, as s3://BUCKET"
         options.bucket = dialogue.ask(question, option="--bucket or --no-bucket", check=_check_bucket)
     if is_guided and options.bucket and options.s3_url is None:
@@ -283,7 +302,7 @@ def _chosen_settings(options: argparse.Namespace) -> dict[str, Any]:
     if options.certificate is not None:
         aws |= {"certificate": str(options.certificate.absolute()), "private_key": str(options.private_key.absolute())}
     tables: dict[str, Any] = {name: {"objects": url} for name, url in _stores(options).items()}
-    if "archive" in tables and not options.join:
+    if "archive" in tables and not options.join and not options.restore:
         tables["archive"] |= {"strict": False, "keep_days": ARCHIVE_DAYS_DEFAULT}
     return {"aws": aws} | tables
 
@@ -296,17 +315,16 @@ def _stores(options: argparse.Namespace) -> dict[str, str]:
     if options.archive and options.no_bucket:
         raise CommandFailed("--archive contradicts --no-bucket", status=2)
     bucket = options.bucket and options.bucket.rstrip("/")
-    stores = {"audit": f"{bucket}/trail"} if bucket else {}
+    stores = {"audit": f"{bucket}/{TRAIL_PREFIX}"} if bucket else {}
     if bucket and not options.join:  # A joining node takes the region's archive, which may be in another bucket.
-        stores["archive"] = f"{bucket}/archive"
+        stores["archive"] = f"{bucket}/{ARCHIVE_PREFIX}"
     return stores | ({"archive": options.archive.rstrip("/")} if options.archive else {})
 
 
 def _variables(
     options: argparse.Namespace, plan: Plan, stored: dict[str, str] | None, preview: Preview | None, dialogue: Dialogue
 ) -> dict[str, str]:
-    stores = (plan.config.audit.objects, None if plan.config.archive is None else plan.config.archive.objects)
-    if not any(isinstance(store, Bucket) for store in stores):
+    if not plan.config.has_bucket:
         return buckets.with_options(stored or {}, options)
     if plan.new_text is None and stored is not None:
         return buckets.resume_variables(stored, options, dialogue)

@@ -5,20 +5,22 @@ import pwd
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, is_packaged, template, unit_word
+from keycluster.cli.common.environment_file import replace_environment
+from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, template, unit_word
 from keycluster.cli.common.output import CommandFailed, printable
-from keycluster.cli.common.startup.units import UNITS
 from keycluster.cli.common.users import Identity
 from keycluster.cluster.environment import Disk
 from keycluster.node.config import NodeConfig, SealKind
 from keycluster.node.seal_config import CREDENTIALS_VARIABLE
 from keycluster.node.seals.programs import HELPER_VARIABLES
+from keycluster.node.startup.systemd import UNITS, is_booted, mount_unit
+from keycluster.node.system.installation import is_packaged
 
 USER: Final = "keycluster"
 UNIT: Final = "keycluster"
@@ -65,25 +67,19 @@ class Users:
 @contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
     """Replaces this process's environment for the block."""
-
-    def switch(wanted: Mapping[str, str]) -> None:
-        for name in os.environ.keys() - wanted.keys():
-            del os.environ[name]
-        os.environ.update(wanted.items() - os.environ.items())
-
     before = dict(os.environ)
     try:
-        switch(variables)
+        replace_environment(variables)
         yield
     finally:
-        switch(before)
+        replace_environment(before)
 
 
 def prepare_machine() -> Users:
     """Creates the node's user and empty directories, unless the package has. Raises CommandFailed."""
     if os.geteuid() != 0:
         raise CommandFailed("run this as root", hint="or give --no-service --config FILE --data DIR")
-    if not Path("/run/systemd/system").is_dir():  # sd_booted(3)
+    if not is_booted():
         raise CommandFailed("systemd isn't running", hint="give --no-service, and start the node in your own way")
     try:
         user = pwd.getpwnam(USER)
@@ -102,6 +98,7 @@ def install_service(config: NodeConfig, added: Sequence[str], disk: Disk) -> Non
     if not is_packaged():
         _install(UNITS / f"{UNIT}.service", template(f"{UNIT}.service"), disk)
     allowed = {*(disk.read(UNITS / _DROP_IN) or b"").decode().splitlines(), *added}
+    allowed |= _renewed(config, allowed)
     reset_drop_in([line for line in _needed_settings(config) if line in allowed], disk)
     _run("systemctl", "daemon-reload")
 
@@ -118,13 +115,18 @@ def missing_settings(config: NodeConfig) -> list[str]:
     """Returns the configuration's `path_settings` that no drop-in has."""
     drop_ins = (UNITS / _DROP_IN).parent.glob("*.conf")
     present = {line for path in drop_ins for line in path.read_text(errors="replace").splitlines()}
-    return [line for line in _needed_settings(config) if line not in present]
+    return [line for line in _needed_settings(config) if line not in present | _renewed(config, present)]
+
+
+def _renewed(config: NodeConfig, lines: Set[str]) -> set[str]:
+    """Returns the settings for the stores that `lines` allow in the form of release 0.4.0, which required the mount."""
+    allowed = [path for path in config.store_directories if f"ReadWritePaths={unit_word(str(path))}" in lines]
+    return set(path_settings([], [], allowed))
 
 
 def _needed_settings(config: NodeConfig) -> list[str]:
-    stores = (config.data, config.audit.objects, None if config.archive is None else config.archive.objects)
     keys = [seal.path for seal in config.seal.each if seal.kind is SealKind.KEY_FILE and seal.path is not None]
-    return path_settings([path for path in stores if isinstance(path, Path)], keys)
+    return path_settings([config.data], keys, config.store_directories)
 
 
 def start_service() -> None:
@@ -145,23 +147,21 @@ def last_log_line() -> str:
     return ";".join(lines if has_hint else lines[-1:])
 
 
-def path_settings(stores: Iterable[Path], keys: Iterable[Path]) -> list[str]:
-    """Returns the unit's lines for data directories and key files beyond its own directories. Raises CommandFailed."""
-    written = [path for path in stores if not path.is_relative_to(DATA.parent)]
-    # A node needs a key file only at its start, and only one of its seals. So these mounts may fail, or stop later.
-    directories = (each for path in keys if not path.is_relative_to(CONFIG.parent) for each in path.parents[:-1])
-    mounts = dict.fromkeys(map(_mount_unit, directories))
+def path_settings(data: Iterable[Path], keys: Iterable[Path], stores: Iterable[Path] = ()) -> list[str]:
+    """Returns the unit's lines for data directories, key files and stores beyond its own directories.
+
+    Only the data's mount is required. A node needs only one of its seals, and serves without its stores. All nodes
+    share a store's mount, so one failure at boot would otherwise start none of them. Raises CommandFailed.
+    """
+    data, stores = ([path for path in paths if not path.is_relative_to(DATA.parent)] for paths in (data, stores))
+    optional = [*(key.parent for key in keys if not key.is_relative_to(CONFIG.parent)), *stores]
+    mounts = dict.fromkeys(mount_unit(each) for path in optional for each in (path, *path.parents)[:-1])
     return [
-        *(f"RequiresMountsFor={unit_word(str(path))}" for path in written),
+        *(f"RequiresMountsFor={unit_word(str(path))}" for path in data),
         *(f"{setting}={unit}" for setting in ("Wants", "After") for unit in mounts),
-        *(f"ReadWritePaths={unit_word(str(path))}" for path in written),
+        *(f"ReadWritePaths={unit_word(str(path))}" for path in data),
+        *(f"ReadWritePaths={unit_word(f'-{path}')}" for path in stores),
     ]
-
-
-def _mount_unit(directory: Path) -> str:
-    """Returns the name of the unit that would mount a directory, escaped as in systemd.unit(5)."""
-    escaped = re.sub(rb"^\.|[^A-Za-z0-9:_./]", lambda found: b"\\x%02x" % found[0][0], bytes(directory).lstrip(b"/"))
-    return f"{escaped.decode().replace('/', '-')}.mount"
 
 
 def _write_drop_in(settings: Sequence[str], disk: Disk) -> None:

@@ -6,6 +6,8 @@
    were handed out.
 4. The service.
 
+A restore learns the region's settings only in step 3, so it writes the configuration then, before the node is complete.
+
 No step keeps a journal: each reads from the disk whether it is done. The exceptions are `SHARES_NOTE` and
 `CREATED_MARKER`.
 """
@@ -14,7 +16,7 @@ import argparse
 import fcntl
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -23,33 +25,50 @@ from typing import Final
 
 import trio
 
-from keycluster.cli.common.bootstrap import EXPECTED, init_region, is_interrupted
+from keycluster.cli.backup.restore import point_fields, point_lines, settings_warnings
+from keycluster.cli.backup.sources import BUCKET_SCHEME
+from keycluster.cli.common.bootstrap import EXPECTED, begin_region, init_region, is_interrupted
 from keycluster.cli.common.connection import region_names
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
 from keycluster.cli.common.readiness import check_ready, monitoring_url
-from keycluster.cli.common.recovery_shares import CLEARED, can_hand_out, new_recovery_key
-from keycluster.cli.common.users import Identity, path_entries
+from keycluster.cli.common.recovery_shares import (
+    CLEARED,
+    ask_for_recovery_key,
+    can_hand_out,
+    check_copy,
+    new_recovery_key,
+)
+from keycluster.cli.common.users import Identity
 from keycluster.cli.region.setup import buckets, service
 from keycluster.cli.region.setup.checks import check_plan
 from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, given_key_files, join_failure, make_plan
 from keycluster.cli.region.setup.questions import Dialogue
+from keycluster.cli.region.setup.restoring import remaining_steps, source_of, with_former_settings
 from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cli.region.setup.service import Users
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
 from keycluster.cluster import features
 from keycluster.cluster.environment import Disk, Environment, bucket_variables
+from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import NodeConfig, SealConfig, SealKind, load_config, read_toml
 from keycluster.node.data_directory import holds_node, is_unfinished
-from keycluster.node.identity.access_keys import check_access_key, generate_access_key
+from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key
 from keycluster.node.identity.recovery_key import NewRecoveryKey
 from keycluster.node.membership.joining import JoinFailed, join_region
+from keycluster.node.membership.restoring import RestoredRegion, restore_region
+from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import PENDING_NAME
+from keycluster.node.startup.files import check_certificate
+from keycluster.node.startup.findings import NextStart
+from keycluster.node.startup.paths import can_be_made, path_entries
+from keycluster.node.startup.stores import check_stores
 from keycluster.node.system.environment import real_environment
-from keycluster.node.system.start_checks import can_be_made
+from keycluster.node.system.mounts import record_mounts
+from keycluster.node.system.variables import FILE_NAME, FILE_VARIABLE
 
 CREATED_MARKER: Final = "node.created"
 """A file beside the configuration, so that it remains if the data directory's disk is missing."""
@@ -93,6 +112,7 @@ class _Setup:
         self._disk: Disk = environment.disk
         self._path: Path = options.config.absolute()
         self._endpoints: Path = (options.endpoints or Path.home() / "region.json").absolute()
+        self._restored: RestoredRegion | None = None
 
     def run(self, output: Output) -> None:
         self._check_operators_files()
@@ -104,6 +124,8 @@ class _Setup:
             self._finish_founding(config)
             if self._options.public_address is not None:
                 self._dialogue.tell("the region keeps its public address: `keycluster region address` manages it")
+        elif self._options.restore:
+            config = self._restore(config, output)
         else:
             self._refuse_second_node(config)
             plan = make_plan(self._options, config, self._stored_variables(), self._dialogue, self._environment)
@@ -116,6 +138,8 @@ class _Setup:
                     self._disk.replace(self._path.with_name(CREATED_MARKER), _MARKER_TEXT)
                 for leftover in (SHARES_NOTE, PENDING_NAME):  # A run may be killed just after the node is complete.
                     self._disk.remove(config.data / leftover)
+        with self._users.as_node():
+            record_mounts(self._path, config.store_directories, self._disk)
         if self._options.no_service:
             state = "stopped" if has_node else "prepared"
         else:
@@ -130,7 +154,7 @@ class _Setup:
             return
         seals = [Path(text.removeprefix("file:")) for text in options.seals if text.startswith("file:")]
         files = (options.env_file, options.token_file, options.ca_file, options.shares_to, self._endpoints, *seals)
-        for path in filter(None, files):
+        for path in filter(None, (*files, *options.shares_file)):
             if any(entry.st_uid == users.node.uid for entry in path_entries(path)):
                 message = f"the node's user can replace {path}; nothing was changed"
                 raise CommandFailed(message, hint="use a file and a directory of root's, such as /root")
@@ -163,13 +187,14 @@ class _Setup:
         options = self._options
         stored = self._stored_variables() if options.s3_url or options.env_file else None
         if different := list(buckets.contradictions(stored or {}, options)):
-            path = self._path.with_name(buckets.FILE_NAME)
+            path = self._path.with_name(FILE_NAME)
             raise CommandFailed(
                 f"{path} differs from {' and '.join(different)}; nothing was changed",
                 hint="omit the option to keep the setting, or edit the file, and restart the node",
             )
         for option, is_given in (
             ("--account", options.account != DEFAULT_ACCOUNT),
+            ("--restore", options.restore is not None),
             ("--token-file", options.token_file is not None),
             ("--shares-to", options.shares_to is not None and not options.shares_to.exists()),
         ):
@@ -184,12 +209,12 @@ class _Setup:
             raise CommandFailed(
                 f"this machine had a node, but {missing}; nothing was changed",
                 hint=f"mount its disk. If the node is lost, delete {marker} and {self._path.name}, and replace it with "
-                "--join, or restore the region after --prepare",
+                "--join, or restore the region with --restore",
             )
 
     def _stored_variables(self) -> dict[str, str] | None:
         """Reads the environment file as the node's user, who could replace it with a link to one of root's files."""
-        path = self._path.with_name(buckets.FILE_NAME)
+        path = self._path.with_name(FILE_NAME)
         with self._users.as_node():
             if not path.exists():
                 return None
@@ -198,22 +223,12 @@ class _Setup:
             return read_environment_file(path)
 
     def _create(self, plan: Plan, output: Output) -> None:
-        if self._holds_node(plan.config):
-            message = f"{plan.config.data} holds a node, but {self._path} is missing; nothing was changed"
-            raise CommandFailed(message, hint="restore that file, or choose another directory with --data")
+        self._refuse_unconfigured_node(plan.config)
         recovery = self._plan_founding(plan, output) if plan.goal is Goal.CREATE else None
-        store = f" at {url}" if (url := bucket_variables(plan.variables).get("AWS_ENDPOINT_URL_S3")) else ""
-        self._dialogue.tell(f"testing the seals, the addresses and the buckets{store}")
-        self._users = self._users.with_variables(plan.variables)
+        self._test_and_prepare(plan)
         with self._users.as_node():
-            files = check_plan(
-                plan, self._path.parent, self._dialogue, self._environment, has_service=not self._options.no_service
-            )
-        if plan.new_text is not None and not self._options.no_service:
-            # First, so that no interruption leaves a stale one.
-            service.reset_drop_in(self._given_settings(), self._disk)
-        with self._users.as_node():
-            self._write_files(plan, files)
+            self._make_store_directories(plan.config)
+            self._write_settings(plan)
         config = self._with_typed_passphrase(plan.config)
         if plan.token is not None:
             with self._users.as_node():
@@ -222,6 +237,26 @@ class _Setup:
         elif recovery is not None:
             self._found(config, recovery, plan)
             self._dialogue.tell(f"created region {config.region}")
+
+    def _refuse_unconfigured_node(self, config: NodeConfig) -> None:
+        if self._holds_node(config):
+            message = f"{config.data} holds a node, but {self._path} is missing; nothing was changed"
+            raise CommandFailed(message, hint="restore that file, or choose another directory with --data")
+
+    def _test_and_prepare(self, plan: Plan) -> None:
+        """Tests the plan, and then writes the seals' files."""
+        store = f" at {url}" if (url := bucket_variables(plan.variables).get("AWS_ENDPOINT_URL_S3")) else ""
+        self._dialogue.tell(f"testing the seals, the addresses and the buckets{store}")
+        self._users = self._users.with_variables(plan.variables)
+        with self._users.as_node():
+            files = check_plan(
+                plan, self._path, self._dialogue, self._environment, has_service=not self._options.no_service
+            )
+        if plan.new_text is not None and not self._options.no_service:
+            # First, so that no interruption leaves a stale one.
+            service.reset_drop_in(self._given_settings(), self._disk)
+        with self._users.as_node():
+            self._write_seal_files(plan, files)
 
     def _with_typed_passphrase(self, config: NodeConfig) -> NodeConfig:
         """Makes the passphrase come from the terminal or standard input, instead of the pipe for the service."""
@@ -232,29 +267,99 @@ class _Setup:
         ]
         return replace(config, seal=SealConfig.of(seals))
 
-    def _write_files(self, plan: Plan, seal_files: dict[str, bytes]) -> None:
+    def _write_seal_files(self, plan: Plan, seal_files: dict[str, bytes]) -> None:
         directory = self._path.parent
         for name, content in seal_files.items():
             if self._disk.read(directory / name) != content:
                 self._disk.replace(directory / name, content)
         if plan.seals.has_pipe and not (directory / PIPE_NAME).is_fifo():
             os.mkfifo(directory / PIPE_NAME, 0o600)
+
+    def _make_store_directories(self, config: NodeConfig) -> None:
+        for directory in config.store_directories:
+            self._disk.make_folder(directory)  # The unit can allow writes only to directories that exist.
+
+    def _write_settings(self, plan: Plan) -> None:
         if plan.variables != (self._stored_variables() or {}):
-            self._disk.replace(directory / buckets.FILE_NAME, buckets.environment_text(plan.variables).encode())
-        for store in (plan.config.audit.objects, None if plan.config.archive is None else plan.config.archive.objects):
-            if isinstance(store, Path):
-                self._disk.make_folder(store)  # The unit can allow writes only to directories that exist.
+            self._disk.replace(self._path.with_name(FILE_NAME), buckets.environment_text(plan.variables).encode())
         if plan.new_text is not None:
             self._disk.replace(self._path, plan.new_text.encode())
             self._dialogue.tell(f"wrote {self._path}")
 
+    # A restored region.
+
+    def _restore(self, existing: NodeConfig | None, output: Output) -> NodeConfig:
+        options, dialogue, stored = self._options, self._dialogue, self._stored_variables()
+        if options.restore.startswith(BUCKET_SCHEME):
+            stored = buckets.collect_variables(stored or {}, options, dialogue, region={})
+            self._users = self._users.with_variables(stored)
+        options.region = options.region or (existing and existing.region)
+        with source_of(options, self._users, output, self._environment) as source:
+            options.region = source.region
+            plan = make_plan(options, existing, stored, dialogue, self._environment)
+            self._refuse_unconfigured_node(plan.config)
+            self._check_first_node(plan.config)
+            self._test_and_prepare(plan)
+            config, account = self._with_typed_passphrase(plan.config), AccountId(options.account)
+            key = ask_for_recovery_key(options.shares_file, source.recovery_key)
+
+            def make(access_key: AccessKeySecret) -> RestoredRegion:
+                with source.opened(key) as backup:
+                    self._restored = restore_region(
+                        config,
+                        backup,
+                        account=account,
+                        access_key=access_key,
+                        environment=self._environment,
+                        adopt_settings=partial(self._adopt_settings, plan),
+                    )
+                return self._restored
+
+            begin_region(
+                config,
+                make,
+                account=account,
+                endpoints=self._endpoints,
+                environment=self._environment,
+                as_node=self._users.as_node,
+            )
+        dialogue.tell(f"restored region {config.region}")
+        with self._users.as_node():
+            return load_config(self._path)
+
+    def _adopt_settings(self, plan: Plan, former: FormerSettings) -> list[CommandBody]:
+        """Writes the configuration. A store or a certificate that is still missing mustn't hold up the keys."""
+        with self._users.as_operator():
+            plan = with_former_settings(plan, former, self._options, self._dialogue)
+        self._write_settings(plan)
+        start = NextStart(config=plan.config, config_file=self._path, variables=plan.variables, writes_probe=True)
+        problems = (finding.text for check in (check_stores, check_certificate) for finding in check(start))
+        for text in (*settings_warnings(former, plan.config), *problems):
+            self._dialogue.warn(text)
+        if (address := former.public_address) is None:
+            return []
+        self._dialogue.tell(f"the public address is {address.url} again")
+        return [SetPublicAddress(address.url, address.ca_certificates, address.uses_system_cas)]
+
     # A new region.
+
+    def _check_first_node(self, config: NodeConfig) -> None:
+        """Checks that this machine isn't joining, and that the operator's access key has a place."""
+        options, entropy = self._options, self._environment.entropy
+        if self._is_joining(config):
+            raise CommandFailed(f"this machine has begun to join region {config.region}", hint="finish with --join")
+        check_access_key(AccountId(options.account), generate_access_key(entropy))
+        is_taken = any(map(os.path.lexists, (self._endpoints, self._endpoints.with_suffix(".ca.pem"))))
+        if is_taken and not is_interrupted(config, account=options.account, endpoints=self._endpoints):
+            hint = "it may hold another region's access key: choose another name with --endpoints"
+            raise CommandFailed(f"{self._endpoints} or its CA certificate exists", hint=hint)
+        if not self._endpoints.parent.is_dir() or not can_be_made(self._endpoints.parent):
+            raise CommandFailed(f"{self._endpoints} can't be created", hint="choose another place with --endpoints")
 
     def _plan_founding(self, plan: Plan, output: Output) -> NewRecoveryKey:
         """Checks that the region's credentials and shares have a place, and generates its recovery key."""
         options, config, entropy = self._options, plan.config, self._environment.entropy
-        if self._is_joining(config):
-            raise CommandFailed(f"this machine has begun to join region {config.region}", hint="finish with --join")
+        self._check_first_node(config)
         if not can_hand_out(options, json=output.json):
             message = "the recovery key's shares are shown only on a terminal: give --shares-to DIR"
             raise CommandFailed(message, status=2)
@@ -265,13 +370,6 @@ class _Setup:
             raise CommandFailed(
                 f"a public address needs region version {features.PUBLIC_ADDRESS.since}, which hold_version prevents"
             )
-        check_access_key(AccountId(options.account), generate_access_key(entropy))
-        is_taken = any(map(os.path.lexists, (self._endpoints, self._endpoints.with_suffix(".ca.pem"))))
-        if is_taken and not is_interrupted(config, account=options.account, endpoints=self._endpoints):
-            hint = "it may hold another region's access key: choose another name with --endpoints"
-            raise CommandFailed(f"{self._endpoints} or its CA certificate exists", hint=hint)
-        if not self._endpoints.parent.is_dir() or not can_be_made(self._endpoints.parent):
-            raise CommandFailed(f"{self._endpoints} can't be created", hint="choose another place with --endpoints")
         if options.shares_to is not None:
             if os.path.lexists(options.shares_to) and self._void_shares(config) is None:
                 raise CommandFailed(f"{options.shares_to} exists", hint="shares are only written to a new directory")
@@ -282,7 +380,18 @@ class _Setup:
             with self._users.as_node():
                 self._disk.replace(config.data / SHARES_NOTE, shares_note(options.shares_to, files))
 
-        return new_recovery_key(options, config.region, entropy, before_writing=note_shares)
+        return new_recovery_key(
+            options, config.region, entropy, before_writing=note_shares, after_printing=self._confirm_shares
+        )
+
+    def _confirm_shares(self, shares: Sequence[str]) -> None:
+        """The shares stay on the screen until then, so that a wrong copy can be corrected."""
+        if not self._dialogue.can_ask:
+            return
+        question = "To test a copy, type check. Type yes once all shares are written down"
+        while self._dialogue.ask(question, option="", check=_check_yes) == "check":
+            self._dialogue.tell(check_copy(shares))
+        print(CLEARED, end="", file=sys.stderr, flush=True)
 
     def _void_shares(self, config: NodeConfig) -> list[Path] | None:
         """Returns the files in --shares-to, if they are all from an attempt that created no region."""
@@ -305,9 +414,6 @@ class _Setup:
         def hand_out() -> None:
             with self._users.as_operator():
                 recovery.hand_out()
-            if shares is None and self._dialogue.can_ask:
-                self._dialogue.ask("Type yes once all shares are written down", option="", check=_check_yes)
-                print(CLEARED, end="", file=sys.stderr, flush=True)
 
         init_region(
             config,
@@ -382,28 +488,36 @@ class _Setup:
                 if state == "failed":
                     raise CommandFailed(f"the node failed to start: {service.last_log_line()}", hint=hint)
                 try:
-                    if config.metrics is not None:
+                    # A restored node without its certificate serves the operator, but isn't ready.
+                    if config.metrics is not None and not self._options.restore:
                         check_ready(monitoring_url(config.metrics))
                     if state == "active":
                         return
                 except CommandFailed as failure:
                     why = failure.message
         ports = f"the other nodes must reach {config.peer.advertised}, and a majority of the voters must run"
+        hint += f". If that address is wrong, correct each `advertised` in {self._path}, and restart the service"
         raise CommandFailed(f"the node doesn't serve after {READY_S_MAX:.0f} s ({why}): {ports}", hint=hint)
 
     def _report(self, output: Output, config: NodeConfig, *, state: str, is_new: bool) -> None:
         has_endpoints = self._has_endpoints(config.region)
         node = f"node {config.node} of region {config.region}"
         pipe = next((seal.path for seal in config.seal.each if seal.kind is SealKind.PASSPHRASE), None)
-        variables = self._path.with_name(buckets.FILE_NAME)
-        start = f"keycluster node run --config {self._path}"
+        variables = self._path.with_name(FILE_NAME)
+        start = f"{FILE_VARIABLE}={variables} " * variables.exists() + f"keycluster node run --config {self._path}"
         lines = {
             "serving": [f"{node} is serving"],
             "sealed": [f"{node} is started, and waits until its passphrase is written to {pipe}"],
-            "stopped": [f"start {node}{f' with the variables in {variables}' if variables.exists() else ''}: {start}"],
+            "stopped": [f"start {node}: {start}"],
             "prepared": [f"{self._path} is ready for `keycluster region restore`"],
         }[state]
-        if has_endpoints:
+        restored, steps = self._restored, list[str]()
+        if has_endpoints and self._options.restore:
+            trail = None if restored is None else restored.former.tables.get("audit", {}).get("objects")
+            steps = remaining_steps(config, self._path, self._endpoints, trail)
+            lines += [*(point_lines(restored) if restored else ()), "the remaining steps (docs/operate/restore.md):"]
+            lines += (f"  {number}. {step}" for number, step in enumerate(steps, start=1))
+        elif has_endpoints:
             lines += [
                 f"{self._endpoints} has the operator's access key, which is shown nowhere else: move it off this "
                 f"machine, with {self._endpoints.with_suffix('.ca.pem').name}",
@@ -418,10 +532,12 @@ class _Setup:
             "IsNew": is_new,
             "Endpoints": str(self._endpoints) if has_endpoints else None,
             "Warnings": self._dialogue.warnings,
+            **({"Steps": steps} if steps else {}),
+            **(point_fields(restored) if restored else {}),
         }
         output.result(result, lines=[*map(printable, lines)])
 
 
 def _check_yes(answer: str) -> None:
-    if answer != "yes":
+    if answer not in ("yes", "check"):
         raise ValueError("without the shares, no backup can be restored. Ctrl-C stops here, and creates no region")

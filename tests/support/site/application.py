@@ -1,12 +1,14 @@
 """Runs on the admin workstation: `application.py ENDPOINTS COUNT` creates COUNT keys and a ciphertext under each.
 
-Without a count it prints how many of the ciphertexts so far decrypt.
+Without a count it prints how many of the ciphertexts so far decrypt with `KeyClient`. It also decrypts a few with
+boto3, at the public address in the file.
 """
 
 import json
 import sys
 from pathlib import Path
 
+import boto3
 import trio
 
 from keycluster import KeyClient
@@ -34,7 +36,18 @@ async def main(endpoints: str, count: int, sealed: dict[str, str]) -> None:
     print(sum(opened))
 
 
+def check_public_address(endpoints: str, sealed: dict[str, str]) -> None:
+    file = json.loads(Path(endpoints).read_text())
+    [(region, entry)] = file["regions"].items()
+    session = boto3.Session(file["access_key_id"], file["secret_access_key"], region_name=region)
+    kms = session.client("kms", endpoint_url=entry["public"]["url"], verify=file["ca_file"])
+    for arn, blob in list(sealed.items())[-5:]:
+        assert kms.decrypt(CiphertextBlob=bytes.fromhex(blob))["Plaintext"] == arn.encode()
+
+
 if __name__ == "__main__":
     kept = json.loads(KEPT.read_text()) if KEPT.exists() else {}
     trio.run(main, sys.argv[1], int(sys.argv[2]) if sys.argv[2:] else 0, kept)
+    if not sys.argv[2:]:
+        check_public_address(sys.argv[1], kept)
     KEPT.write_text(json.dumps(kept))

@@ -1,26 +1,30 @@
 """Checks the addresses at which a node listens and is reached."""
 
 import ipaddress
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import combinations
+from typing import Final
 
 import trio
 
-from keycluster.cli.common.startup.findings import Config, Finding, skipped, warning
 from keycluster.cluster.dialling.trio_resolver import use_resolver
 from keycluster.node.addresses import split_address
-from keycluster.node.config import ListenerConfig
+from keycluster.node.config import ListenerConfig, MetricsConfig, NodeConfig
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.system.start_checks import listen_conflicts, metrics_listener, node_listeners
+from keycluster.node.startup.files import is_running
+from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
+from keycluster.node.system.environment import RealDisk
+
+_EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Only compared, never bound.
 
 
-def check_addresses(config: Config, *, runs: bool) -> Iterator[Finding]:
-    """Checks the listeners' addresses. `runs` means that the node is running, so its ports are in use."""
-    listeners = _listeners(config)
+def check_addresses(start: NextStart) -> Iterator[Finding]:
+    listeners = _listeners(start.config)
+    runs = start.running is not None or is_running(start.config.data, RealDisk())
     clashing: set[str] = set()
-    if runs:
+    if runs and start.running is None:
         yield skipped("listen: whether the addresses are free, because the node is running")
-    for names, error in listen_conflicts(listeners):
+    for names, error in _listen_conflicts(listeners):
         clashing |= names
         yield Finding(error)
     for (one, first), (other, second) in combinations(listeners.items(), 2):
@@ -37,9 +41,9 @@ def check_addresses(config: Config, *, runs: bool) -> Iterator[Finding]:
 
 def _listeners(config: Config) -> dict[str, ListenerConfig]:
     if not isinstance(config, HsmConfig):
-        return node_listeners(config)
+        return _node_listeners(config)
     kmip = {} if config.kmip is None else {"kmip": config.kmip}
-    return {"link": config.link} | kmip | metrics_listener(config.metrics)
+    return {"link": config.link} | kmip | _metrics_listener(config.metrics)
 
 
 def _is_loopback(address: str) -> bool:
@@ -60,3 +64,23 @@ async def _listening_problem(address: str) -> str | None:
     except OSError as error:
         return f"can't listen at {address}: {error.strerror or error}"
     return None
+
+
+def _node_listeners(config: NodeConfig) -> dict[str, ListenerConfig]:
+    """Returns the listeners without which the node doesn't start, by the name of their table."""
+    return {"peer": config.peer, "native": config.native, "aws": config.aws} | _metrics_listener(config.metrics)
+
+
+def _metrics_listener(metrics: MetricsConfig | None) -> dict[str, ListenerConfig]:
+    """Omits the default port, because a node starts even if it is in use."""
+    if metrics is None or metrics.is_default:
+        return {}
+    return {"metrics": ListenerConfig(metrics.listen, metrics.listen, metrics.tls, metrics.connections_max)}
+
+
+def _listen_conflicts(listeners: Mapping[str, ListenerConfig]) -> Iterator[tuple[set[str], str]]:
+    """Yields the names of each two listeners that can't both be bound, and an error message."""
+    for (one, first), (other, second) in combinations(listeners.items(), 2):
+        (host, port), (other_host, other_port) = split_address(first.listen), split_address(second.listen)
+        if port == other_port and (host == other_host or not {host, other_host}.isdisjoint(_EVERYWHERE)):
+            yield {one, other}, f"{one}.listen and {other}.listen are the same address: {second.listen}"

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from keycluster.cli.common.startup.findings import Finding, skipped, warning
-from keycluster.cli.common.users import path_entries, service_user_ids
+from keycluster.node.startup.findings import Finding, skipped, warning
+from keycluster.node.startup.paths import path_entries, service_user_ids
+from keycluster.node.startup.systemd import UNITS, without_comments
 
-UNITS: Final = Path("/etc/systemd/system")
 _OPENED_AS_ROOT: Final = re.compile(
     r"""^[ \t]*(?:
         EnvironmentFile [ \t]*=[ \t]* -?
@@ -18,7 +18,6 @@ _OPENED_AS_ROOT: Final = re.compile(
     )([/%].*?)[ \t]*$""",
     re.MULTILINE | re.VERBOSE,
 )
-_COMMENT: Final = re.compile(r"^[ \t]*[#;].*\n?", re.MULTILINE)
 
 
 def check_units(directory: Path = UNITS) -> Iterator[Finding]:
@@ -35,7 +34,7 @@ def check_units(directory: Path = UNITS) -> Iterator[Finding]:
 
 def _check_unit(unit: Path, service_users: set[int]) -> Iterator[Finding]:
     try:
-        settings = _COMMENT.sub("", unit.read_text(errors="replace")).replace("\\\n", " ")
+        settings = without_comments(unit)
     except OSError as error:
         yield skipped(f"systemd: the files that {unit} names: {error.strerror}")
         return

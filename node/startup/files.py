@@ -5,16 +5,16 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from keycluster.cli.common.output import reason
-from keycluster.cli.common.startup.findings import Finding, warning
 from keycluster.cluster.environment import Disk, FolderInUse
-from keycluster.node.config import CertificatePaths
+from keycluster.cluster.store import log, state
+from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.store_executor import LOW_BYTES
-from keycluster.node.data_directory import LOCK_NAME, is_unfinished
+from keycluster.node.data_directory import LOCK_NAME, LOG_FOLDER, STATE_FOLDER, holds_node, is_unfinished
 from keycluster.node.seals.source import OTHERS_MODE
+from keycluster.node.startup.findings import Finding, NextStart, warning
+from keycluster.node.startup.paths import can_be_made, user_name
 from keycluster.node.system.certificate_files import CertificateFiles
-from keycluster.node.system.environment import RealClock
-from keycluster.node.system.start_checks import can_be_made, user_name
+from keycluster.node.system.environment import RealClock, RealDisk
 
 
 def is_running(data: Path, disk: Disk) -> bool:
@@ -28,7 +28,11 @@ def is_running(data: Path, disk: Disk) -> bool:
     return False
 
 
-def check_data(data: Path, disk: Disk) -> Iterator[Finding]:
+def check_data(start: NextStart) -> Iterator[Finding]:
+    data, disk = start.config.data, RealDisk()
+    if start.running is not None and os.path.realpath(data) != os.path.realpath(start.running.data):
+        yield Finding(f"`data` was edited to {data}, but the node's data is in {start.running.data}")
+        return
     try:
         found = data.stat()
     except FileNotFoundError:
@@ -36,7 +40,7 @@ def check_data(data: Path, disk: Disk) -> Iterator[Finding]:
             yield Finding(f"data: {data} can't be created by {user_name(os.geteuid())}")
         return
     except OSError as error:
-        yield Finding(f"data: {reason(error)}")
+        yield Finding(f"data: {data}: {error.strerror}")
         return
     if not stat.S_ISDIR(found.st_mode):
         yield Finding(f"data: {data} is not a directory")
@@ -54,10 +58,27 @@ def check_data(data: Path, disk: Disk) -> Iterator[Finding]:
         yield warning(f"data: `region init` or `node join` was interrupted in {data}: run it again")
     if disk.free(data) < LOW_BYTES:
         yield warning(f"data: the disk has less than {LOW_BYTES >> 30} GiB left")
+    if isinstance(start.config, NodeConfig) and holds_node(data, disk):
+        yield from _check_databases(data)
 
 
-def check_certificate(paths: CertificatePaths | None) -> Iterator[Finding]:
-    if paths is None:
+def _check_databases(data: Path) -> Iterator[Finding]:
+    """A running node keeps using a file that was deleted, or given to another user.
+
+    The files aren't opened, because closing one would release SQLite's locks in this process.
+    """
+    for file in (data / LOG_FOLDER / log.FILE_NAME, data / STATE_FOLDER / state.FILE_NAME, data / LOCK_NAME):
+        others = filter(os.path.lexists, (file, Path(f"{file}-wal"), Path(f"{file}-shm"), file.parent))
+        if denied := [path for path in others if not os.access(path, os.R_OK | os.W_OK)]:
+            user = user_name(os.geteuid())
+            yield Finding(f"data: {user} can't write to {denied[0]}: chown -R {user} {data}")
+        elif file.name != LOCK_NAME and not os.path.exists(file):
+            yield Finding(f"data: {file} is missing: keep a running node running, and replace it")
+
+
+def check_certificate(start: NextStart) -> Iterator[Finding]:
+    paths = start.config.balancing.certificate if isinstance(start.config, NodeConfig) else None
+    if paths is None or (start.running is not None and start.running.balancing.certificate == paths):
         return
     files = CertificateFiles(paths, RealClock())
     if files.problem:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.output import reason
-from keycluster.cli.common.startup.findings import Config, Finding, skipped, warning
 from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.environment import Disk
 from keycluster.node.config import NodeConfig
@@ -31,8 +30,11 @@ from keycluster.node.seals.sealing import (
 )
 from keycluster.node.seals.slots import Unsealer, pair_slots, slots_of, try_new_seal
 from keycluster.node.seals.source import exposure, owner_of, seal_warning, unenrolled, uses_slots
+from keycluster.node.startup.checks import check_startup
+from keycluster.node.startup.files import check_data
+from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
+from keycluster.node.startup.paths import can_be_made, user_name
 from keycluster.node.system.environment import RealDisk, RealEntropy
-from keycluster.node.system.start_checks import can_be_made, user_name
 
 _NEEDS_PASSPHRASE: Final = "whether the passphrase opens the node: `keycluster seal test` asks for it"  # noqa: S105
 
@@ -44,7 +46,22 @@ class _UnchangedDisk(RealDisk):
         pass
 
 
-def check_seal(config: Config, disk: Disk, *, runs_programs: bool) -> Iterator[Finding]:
+def check_with_seals(start: NextStart, *, runs_programs: bool = True) -> list[Finding]:
+    """Runs the start-up checks, and tries the seals. Call `hardened` first. Nothing is created. Blocking.
+
+    Without `runs_programs`, only key files are used.
+    """
+    findings, data, disk = check_startup(start), start.config.data, RealDisk()
+    if any(finding.is_error for finding in check_data(start)):
+        return [*findings, skipped("seal: the seals, because the data directory is unusable")]
+    why = "which only a starting node verifies"
+    if not disk.size(data / SEALED_NAME):
+        why = f"because {data} holds no node yet. Correct the path, or create the node before you start it"
+    seals = _check_seal(start.config, disk, runs_programs=runs_programs)
+    return [*findings, *seals, skipped(f"data: the stored data, {why}")]
+
+
+def _check_seal(config: Config, disk: Disk, *, runs_programs: bool) -> Iterator[Finding]:
     """Checks the seal, and that it opens the node's secrets."""
     seal, data = config.seal, config.data
     try:

@@ -1,0 +1,149 @@
+"""Opens an archive, a backup file or a data directory, for the commands that restore or verify one."""
+
+import argparse
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.arguments import moment_of, whole_number
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.trail_files import parse_place
+
+if TYPE_CHECKING:
+    from keycluster.cluster.environment import Bucket, Environment
+    from keycluster.node.archive.plan import Until
+    from keycluster.node.backup.file import BackupFile
+    from keycluster.node.backup.format import BackupHead, OpenedBackup
+    from keycluster.node.identity.recovery_key import OpenRecoveryKey
+
+BUCKET_SCHEME: Final = "s3://"
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A state that can be restored, as far as that shows without the shares."""
+
+    region: str
+    recovery_key: str
+    """The id of the key that `opened` needs."""
+    opened: "Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]"
+
+
+def add_archive_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("restoring from an archive")
+    group.add_argument(
+        "--until",
+        type=_until,
+        metavar="POINT",
+        help="stop at a log index, or at a time such as 2026-12-20T04:00 (UTC) or 2h (ago); default: the archive's end",
+    )
+    group.add_argument(
+        "--lose-later-keys", action="store_true", help="with --until: accept that later keys and material are left out"
+    )
+    group.add_argument(
+        "--partial", action="store_true", help="if objects are missing or damaged, restore the last point before them"
+    )
+    group.add_argument(
+        "--trust-log", action="store_true", help="restore the log's writes even if the last state digests don't match"
+    )
+
+
+def _until(text: str) -> "Until":
+    from keycluster.cluster.types import ClusterTime, LogIndex
+    from keycluster.node.archive.plan import Until
+
+    if text.isascii() and text.isdigit():
+        return Until(index=LogIndex(whole_number(text)))
+    return Until(time=ClusterTime(round(moment_of(text).timestamp() * 10**6) * 1_000))
+
+
+def parse_source(name: str) -> "Path | Bucket":
+    if not name.startswith(BUCKET_SCHEME):
+        return Path(name)
+    try:
+        return parse_place(name)
+    except argparse.ArgumentTypeError:
+        raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
+
+
+def read_backup(path: Path, name: str) -> "BackupFile":
+    """Reads and verifies a backup file. `name` is its name in error messages."""
+    from keycluster.node.backup.file import BackupFile
+    from keycluster.node.backup.format import BackupRefused
+    from keycluster.node.system.environment import RealDisk
+
+    try:
+        return BackupFile.read(path, RealDisk())
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{name}: {refusal}") from None
+
+
+@contextmanager
+def open_source(
+    place: "Path | Bucket",
+    options: argparse.Namespace,
+    output: Output,
+    *,
+    region: str | None,
+    environment: "Environment",
+) -> Iterator[Source]:
+    """Raises CommandFailed if the source can't be restored, so that this is known before the custodians are called.
+
+    `options` has those of `add_archive_options`. With `region`, the source must be that region's.
+    """
+    from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
+    from keycluster.cli.backup.archive_restore import ArchiveRestore
+    from keycluster.cli.backup.destinations import local_copy
+
+    if timelines := timelines_at(place, environment):
+        with scratch_directory() as folder:
+            archive = ArchiveRestore(timelines, options, region=region, folder=folder, environment=environment)
+            head = archive.plan.snapshot.head
+            yield Source(_checked_region(head, region), head.recovery_key, archive.opened)
+    elif options.until is not None or options.partial or options.lose_later_keys or options.trust_log:
+        raise CommandFailed(
+            f"{place} is no archive: --until, --lose-later-keys, --partial and --trust-log need one", status=2
+        )
+    elif isinstance(place, Path) and place.is_dir():
+        yield _data_directory(place, region, environment)
+    else:
+        with local_copy(place, output) as path:
+            yield _backup_file(path, str(place), region, environment)
+
+
+def _data_directory(path: Path, region: str | None, environment: "Environment") -> Source:
+    from keycluster.cluster.schema.region.backups import recovery_key_id
+    from keycluster.cluster.store.errors import StoreError
+    from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
+    from keycluster.node.backup.format import BackupRefused
+
+    try:
+        key_id = recovery_key_id(read_recovery_key(path, environment.disk).public_key)
+    except (BackupRefused, StoreError) as refusal:
+        raise CommandFailed(f"{path}: {refusal}") from None
+    if region is None:
+        raise CommandFailed(f"{path} is a data directory: name its region with --region", status=2)
+    return Source(region, key_id, lambda key: opened_folder(path, key, region=region, environment=environment))
+
+
+def _backup_file(path: Path, name: str, region: str | None, environment: "Environment") -> Source:
+    from keycluster.node.backup.format import BackupRefused
+
+    file, disk, entropy = read_backup(path, name), environment.disk, environment.entropy
+    try:
+        file.check_version()
+    except BackupRefused as refusal:
+        raise CommandFailed(f"{name}: {refusal}") from None
+    region = _checked_region(file.head, region)
+    return Source(region, file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy)))
+
+
+def _checked_region(head: "BackupHead", region: str | None) -> str:
+    if region not in (None, head.region):
+        raise CommandFailed(
+            f"this is a backup of region {head.region}, and the configuration is for {region}",
+            hint="the region's name can't change, because it is part of every key's ARN",
+        )
+    return head.region

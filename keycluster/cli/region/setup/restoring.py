@@ -1,0 +1,87 @@
+"""The parts of `setup --restore`: opens the source, takes over the lost region's settings, and lists the next steps."""
+
+import argparse
+import shlex
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from keycluster.cli.backup.archive_access import scratch_directory
+from keycluster.cli.backup.sources import Source, open_source, parse_source
+from keycluster.cli.common.output import Output
+from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
+from keycluster.cli.common.users import as_editor
+from keycluster.cli.region.setup import buckets
+from keycluster.cli.region.setup.plan import Plan, merged_config
+from keycluster.cli.region.setup.questions import Dialogue
+from keycluster.cli.region.setup.service import Users
+from keycluster.cluster.environment import Environment
+from keycluster.node.config import BUCKET_URL, NodeConfig
+from keycluster.node.membership.shared_settings import FormerSettings
+from keycluster.node.system.variables import FILE_NAME, has_credentials
+
+
+@contextmanager
+def source_of(options: argparse.Namespace, users: Users, output: Output, environment: Environment) -> Iterator[Source]:
+    """Opens the source as the node's user, who gets a copy of a backup file. Use the result within `users.as_node`."""
+    place, opened = parse_source(options.restore), ExitStack()
+    try:
+        if isinstance(place, Path):
+            place = place.absolute()
+            if users.node != users.operator and not place.is_dir():
+                place = _copy_for_node(place, users, opened)
+        with users.as_node():
+            source = opened.enter_context(
+                open_source(place, options, output, region=options.region, environment=environment)
+            )
+        yield source
+    finally:
+        with users.as_node():
+            opened.close()
+
+
+def _copy_for_node(path: Path, users: Users, opened: ExitStack) -> Path:
+    with as_editor(path):  # That user could replace it with a link to one of root's files.
+        original = path.open("rb")
+    with original, users.as_node():
+        copy = opened.enter_context(scratch_directory()) / path.name
+        with copy.open("xb") as file:
+            shutil.copyfileobj(original, file)
+    return copy
+
+
+def with_former_settings(plan: Plan, former: FormerSettings, options: argparse.Namespace, dialogue: Dialogue) -> Plan:
+    """Gives a new configuration the lost region's settings, except those that options give. Raises CommandFailed."""
+    if plan.new_text is None:
+        return plan
+    tables = dict(former.tables)
+    archive = tables.get("archive", {}).get("objects", "")
+    if options.no_bucket:
+        tables.pop("archive", None)
+    elif not former.is_complete and BUCKET_URL.fullmatch(archive) and archive.endswith(f"/{ARCHIVE_PREFIX}"):
+        tables["audit"] = {"objects": archive.removesuffix(ARCHIVE_PREFIX) + TRAIL_PREFIX}  # As `setup` lays it out.
+    config, text = merged_config(plan.own_table, tables, options)
+    variables = plan.variables
+    if config.has_bucket and not has_credentials(variables):
+        variables = buckets.collect_variables(variables, options, dialogue, region=former.variables)
+    return replace(plan, config=config, new_text=text, variables=variables)
+
+
+def remaining_steps(config: NodeConfig, config_file: Path, endpoints: Path, trail: str | None) -> list[str]:
+    """`trail` is the lost region's, if that is known."""
+    trail = trail or str(config.audit.objects or "PLACE")
+    confirm = ["keycluster", "region", "confirm-restore", "--trail", trail]
+    if BUCKET_URL.fullmatch(trail):
+        confirm += ["--env-file", str(config_file.with_name(FILE_NAME))]
+    return [
+        f"export KEYCLUSTER_ENDPOINTS={shlex.quote(str(endpoints))}",
+        f"list the writes after the recovery point: {shlex.join(confirm)}",
+        "if they are genuine, add --replay --accept-unsigned. Until then, applications' access keys are rejected",
+        "if the clock is right, let deletions resume: keycluster region confirm-time",
+        "for each further machine: `keycluster node create-token --az AZ`, and there `keycluster setup --join`",
+        "keycluster endpoints update. If the nodes' addresses are new, also update the load balancer and the clients",
+        "keycluster doctor",
+        f"move {endpoints} and {endpoints.with_suffix('.ca.pem').name} off this machine",
+    ]

@@ -1,0 +1,65 @@
+"""The one list of conditions for a node's next start.
+
+| caller | does with the findings |
+| --- | --- |
+| `setup` and `config check` | prints them |
+| a starting node | refuses to start after an error of `check_variables`, and logs all others |
+| a running node's self-test | reports them to `status`, `doctor` and the alerts |
+
+Seals aren't in the list, because each caller really opens the node with them, in its own way.
+"""
+
+import os
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.startup.addresses import check_addresses
+from keycluster.node.startup.files import check_certificate, check_data
+from keycluster.node.startup.findings import Finding, NextStart, skipped
+from keycluster.node.startup.service import check_mounts, check_service
+from keycluster.node.startup.stores import check_stores
+from keycluster.node.startup.units import check_units
+from keycluster.node.startup.variables import check_environment_file, check_variables
+from keycluster.node.system.installation import installed_release
+
+
+def _check_program(start: NextStart) -> Iterator[Finding]:
+    """An upgrade of the operating system may replace the Python for which Keycluster was installed."""
+    running = os.readlink("/proc/self/exe").removesuffix(" (deleted)")
+    if installed_release() is None or not os.access(sys.executable, os.X_OK) or not os.path.exists(running):
+        yield Finding(f"Keycluster or its Python, {running}, is no longer installed: install it again")
+
+
+def _check_drop_ins(start: NextStart) -> Iterator[Finding]:
+    """A running node omits the units that it can't read. `check_service` reports that for its own."""
+    return (finding for finding in check_units() if start.running is None or not finding.is_skipped)
+
+
+def _check_token(start: NextStart) -> Iterator[Finding]:
+    module = start.config.token.module if isinstance(start.config, HsmConfig) else None
+    if module is not None and module.is_file():
+        yield skipped("token: the login, which only a starting HSM node attempts")
+    elif module is not None:
+        yield Finding(f"token.module: {module} is not there")
+
+
+CHECKS: Final = (
+    _check_program,
+    check_service,
+    _check_drop_ins,
+    check_mounts,
+    check_environment_file,
+    check_variables,
+    check_addresses,
+    check_data,
+    _check_token,
+    check_stores,
+    check_certificate,
+)
+
+
+def check_startup(start: NextStart) -> list[Finding]:
+    """Runs all checks. The data directory needn't exist. Don't call it from an event loop. Raises OSError."""
+    return [finding for check in CHECKS for finding in check(start)]

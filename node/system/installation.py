@@ -1,0 +1,25 @@
+"""Tells the release that this process runs from the one that is installed."""
+
+import sys
+from pathlib import Path
+from typing import Final
+
+PACKAGE_DIRECTORY: Final = Path("/usr/lib/keycluster")
+"""The Debian package keeps each release that is in use below `releases`. The link `current` leads to the newest."""
+
+
+def is_packaged() -> bool:
+    """Whether this process runs from the Debian package."""
+    return Path(sys.prefix).is_relative_to(PACKAGE_DIRECTORY)
+
+
+def installed_release() -> str | None:
+    """Returns the release that a restart would run, or None if there is none. Blocking."""
+    from importlib.metadata import distributions  # noqa: PLC0415  # Slow, and every `--help` imports this module.
+
+    current = PACKAGE_DIRECTORY / "current"
+    path = [str(one) for one in current.resolve().glob("lib/*/site-packages")] if is_packaged() else sys.path
+    release = next((found.version for found in distributions(name="keycluster", path=path)), None)
+    # A package with the same version may have newer dependencies.
+    is_replaced = is_packaged() and current.resolve() != Path(sys.prefix).resolve()
+    return f"{release} from a new package" if release and is_replaced else release

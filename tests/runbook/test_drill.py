@@ -1,0 +1,41 @@
+"""When `doctor` says "fit", the site survives a power cut and the loss of all nodes.
+
+Each night runs three of the slips, in turn. `KEYCLUSTER_TESTS=full` runs all.
+"""
+
+import re
+import time
+
+import pytest
+
+from tests.support.full import FULL
+from tests.support.site.page import PAGES
+from tests.support.site.slips import SLIPS
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
+
+NAMES = list(SLIPS)
+TONIGHT = [NAMES[(3 * int(time.time() / 86_400) + number) % len(NAMES)] for number in range(3)]
+
+
+@pytest.mark.parametrize("name", NAMES if FULL else TONIGHT)
+def test_doctor_names_the_slip_or_the_site_survives(site, name):
+    slip = SLIPS[name]
+    if slip.prepare is not None:
+        slip.prepare(site)
+        site.until_fit()
+    site.make_keys(5)
+    slip.apply(site)
+    findings = "\n".join(f"{check}: {problems}" for check, problems in site.doctor().items())
+    print(findings or "doctor says fit")
+    if findings:
+        assert slip.named, findings
+        assert re.search(slip.named, findings), findings
+    elif slip.unchecked:
+        assert slip.unchecked in PAGES["monitoring"].partition("### What doctor doesn't check")[2]
+    else:
+        site.cold_start()
+        site.until_fit()
+        site.check_application()
+        site.restore()
+        site.check_application()
