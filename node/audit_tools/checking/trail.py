@@ -63,6 +63,8 @@ __all__ = [
     "is_before",
 ]
 
+EARLIER_FILES: Final = 100
+"""These reach back across an outage, after which the last writes before it get their records."""
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
 """Maximum expected delay from a record's creation until its file is delivered and can be listed in a digest. A
 partitioned node may take longer."""
@@ -250,15 +252,18 @@ class _Check:
         self.report.findings += breaks_in(pieces, is_whole=whole_from == EARLIEST)
 
     def _pieces_before_period(self, chain: _Chain) -> Iterator[ChainSegment]:
-        """Reads the files dated just before the checked period.
+        """Reads the files dated just before the checked period, and at least the last `EARLIER_FILES`.
 
         A write that no call has audited is recorded later, with the time of the write. So its file can be dated before
         the period although its predecessor in the chain is inside.
         """
         prefix = f"AWSLogs/{chain.account}/CloudTrail/{chain.region}/"
-        for name in self._files.names:
-            time = time_of(name) if name.startswith(prefix) else None
-            if time is not None and timedelta(0) < self._since - time <= DELIVERED_WITHIN:
+        dated = ((time_of(name), name) for name in self._files.names if name.startswith(prefix))
+        earlier = sorted(
+            ((time, name) for time, name in dated if time is not None and time < self._since), reverse=True
+        )
+        for number, (time, name) in enumerate(earlier):
+            if number < EARLIER_FILES or self._since - time <= DELIVERED_WITHIN:
                 with suppress(FileDamaged, FileTooLarge):
                     content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
                     yield from pieces_in(name, FileParts(partial(unpack_blocks, content)))[0]

@@ -109,12 +109,14 @@ async def test_a_future_date_is_expected_while_digests_have_them_too(trail):
     assert check(trail).verdict == "sound"
 
 
-async def test_a_record_dated_long_before_the_period_breaks_nothing(trail):
+async def test_a_record_dated_long_before_the_period_breaks_nothing(trail, monkeypatch):
     """After an outage, the new leader records the last write with its original time."""
     since = now_of(trail).replace(second=0, microsecond=0)
     for age_s in (0, 2 * HOUR_S, 0):
         trail.deliver(1, node="n3", age_s=age_s)
     await trail.sign()
+    assert check(trail, since=since).verdict == "sound"
+    monkeypatch.setattr("keycluster.node.audit_tools.checking.trail.EARLIER_FILES", 0)
     report = check(trail, since=since)
     assert (report.verdict, check(trail).verdict) == ("incomplete", "sound")
     assert report.findings[0].problem == "record 2 of n3 is missing; files before the checked period may explain this"
