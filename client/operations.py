@@ -131,6 +131,8 @@ _RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
 _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
 _RELEASE_KEY_MATERIAL = changing("ReleaseKeyMaterial", admin.ReleaseKeyMaterialResponse)
 _STOP_ARCHIVE = changing("StopArchive", admin.StopArchiveResponse)
+_FIND_KEYS = reading("FindKeys", admin.FindKeysResponse)
+_TAKE_BACK_KEY = changing("TakeBackKey", admin.TakeBackKeyResponse, "key_id")
 _SET_PUBLIC_ADDRESS = changing("SetPublicAddress", admin.SetPublicAddressResponse)
 _DELETE_PUBLIC_ADDRESS = changing("DeletePublicAddress", admin.DeletePublicAddressResponse)
 _DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
@@ -1552,6 +1554,51 @@ class Operations(Calls):
         """Ends the archive, once no node has the `[archive]` setting any more."""
         request = admin.StopArchiveRequest()
         return await self._call(_STOP_ARCHIVE, request, timeout)
+
+    async def find_keys(self, *, references: Sequence[str], timeout: float | None = None) -> admin.FindKeysResponse:
+        """Returns those of the named keys that exist in any account, with the ids of their materials."""
+        request = admin.FindKeysRequest(references=listed(references))
+        return await self._call(_FIND_KEYS, request, timeout)
+
+    async def take_back_key(
+        self,
+        *,
+        key_id: str,
+        account: str,
+        key_spec: str,
+        key_usage: str,
+        created: int,
+        materials: Sequence[admin.LostMaterial],
+        current: bytes,
+        only_materials: bool | None = None,
+        public_key: bytes | None = None,
+        description: str | None = None,
+        policy: str | None = None,
+        principal_ids: dict[str, str] | None = None,
+        tags: dict[str, str] | None = None,
+        rotation_period_in_days: int | None = None,
+        last_use: admin.LostKeyUse | None = None,
+        timeout: float | None = None,
+    ) -> admin.TakeBackKeyResponse:
+        """Adds a lost key, disabled, or lost material that only decrypts. `keycluster key take-back` calls it."""
+        request = admin.TakeBackKeyRequest(
+            key_id=key_id,
+            account=account,
+            key_spec=key_spec,
+            key_usage=key_usage,
+            created=created,
+            materials=listed(materials),
+            current=binary("current", current),
+            only_materials=only_materials,
+            public_key=binary("public_key", public_key),
+            description=description,
+            policy=policy,
+            principal_ids=principal_ids,
+            tags=tags,
+            rotation_period_in_days=rotation_period_in_days,
+            last_use=last_use,
+        )
+        return await self._call(_TAKE_BACK_KEY, request, timeout)
 
     async def set_public_address(
         self,

@@ -1572,6 +1572,53 @@ class SyncOperations(BlockingMethods[Operations]):
         """Ends the archive, once no node has the `[archive]` setting any more."""
         return self._run(lambda client: client.stop_archive(timeout=timeout), timeout)
 
+    def find_keys(self, *, references: Sequence[str], timeout: float | None = None) -> admin.FindKeysResponse:
+        """Returns those of the named keys that exist in any account, with the ids of their materials."""
+        return self._run(lambda client: client.find_keys(references=references, timeout=timeout), timeout)
+
+    def take_back_key(
+        self,
+        *,
+        key_id: str,
+        account: str,
+        key_spec: str,
+        key_usage: str,
+        created: int,
+        materials: Sequence[admin.LostMaterial],
+        current: bytes,
+        only_materials: bool | None = None,
+        public_key: bytes | None = None,
+        description: str | None = None,
+        policy: str | None = None,
+        principal_ids: dict[str, str] | None = None,
+        tags: dict[str, str] | None = None,
+        rotation_period_in_days: int | None = None,
+        last_use: admin.LostKeyUse | None = None,
+        timeout: float | None = None,
+    ) -> admin.TakeBackKeyResponse:
+        """Adds a lost key, disabled, or lost material that only decrypts. `keycluster key take-back` calls it."""
+        return self._run(
+            lambda client: client.take_back_key(
+                key_id=key_id,
+                account=account,
+                key_spec=key_spec,
+                key_usage=key_usage,
+                created=created,
+                materials=materials,
+                current=current,
+                only_materials=only_materials,
+                public_key=public_key,
+                description=description,
+                policy=policy,
+                principal_ids=principal_ids,
+                tags=tags,
+                rotation_period_in_days=rotation_period_in_days,
+                last_use=last_use,
+                timeout=timeout,
+            ),
+            timeout,
+        )
+
     def set_public_address(
         self,
         *,

@@ -588,6 +588,10 @@ class ObjectStore(Protocol):
         """Returns the object, or None if it doesn't exist. Raises `ObjectTooLarge` before downloading it."""
         ...
 
+    async def encryption_key(self, name: str) -> str | None:
+        """Returns the id, ARN or alias of the KMS key with which the store says it has encrypted an existing object."""
+        ...
+
     async def remove(self, name: str) -> None:
         """Removes the object if it exists. Raises `ObjectStoreFailed`, also if that isn't permitted."""
         ...

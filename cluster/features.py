@@ -556,6 +556,16 @@ SHARED_SETTINGS: Final = Feature(
     summary="The region stores the settings that its nodes share, so that a restore brings them back.",
     details="tag 174 and table 57 (`cluster/schema/region/settings.py`)",
 )
+TIMELINE_PARENTS: Final = Feature(
+    since=5,
+    summary="A timeline of the archive records its parent, and the log index of the fork.",
+    details="the last field of the region's row, and of the head of an archive's snapshot",
+)
+TAKE_BACK: Final = Feature(
+    since=5,
+    summary="An operator can take back a lost key from a backup or the archive.",
+    details="tag 175 (`cluster/schema/keys/take_back.py`)",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

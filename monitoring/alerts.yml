@@ -185,6 +185,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {check: backups, summary: "{{ $labels.instance }} of {{ $labels.job }} can't use the archive"}
+      - alert: KeyclusterArchiveNeedsOwnKey
+        expr: max by (job) (keycluster_archive_needs_own_key) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations: {check: backups, summary: "{{ $labels.job }}: the archive is encrypted with the region's own key"}
       - alert: KeyclusterArchiveSnapshotOverdue
         expr: min by (job) (keycluster_archive_snapshot_age_seconds) > 36 * 3600 or max by (job) (keycluster_archive_restorable) == 0
         for: 30m

@@ -158,7 +158,7 @@ class NodeServices:
             entropy=environment.entropy,
             disk=environment.disk,
         )
-        self.exposure = ExposureTracker(consensus.view)
+        self.exposure = ExposureTracker(consensus.view, lambda: (found := archiver()) is None or not found.own_key)
         consensus.subscribe(self.exposure)
         self.key_problems = ProblemMonitor(consensus.view, config.region)
         consensus.subscribe(self.key_problems)

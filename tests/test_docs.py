@@ -120,7 +120,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
     pages = "\n".join(
         (ROOT / f"docs/operate/{name}.md").read_text()
-        for name in ("runbook", "install", "backups", "restore", "seals", "upgrade")
+        for name in ("runbook", "install", "backups", "restore", "take-back", "seals", "upgrade")
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|\n]+)", scripts, re.MULTILINE)

@@ -19,6 +19,7 @@ CHANGE_NOTHING: Final = frozenset(
     {
         "NodeStatus",
         "DescribeRestore",
+        "FindKeys",
         "DescribeRotation",
         "DescribeTime",
         "ListAccessKeys",

@@ -45,6 +45,7 @@ from keycluster.cluster.schema.keys import (
     policies,
     search,
     tags,
+    take_back,
 )
 from keycluster.cluster.schema.keys import rotation as key_rotation
 from keycluster.cluster.schema.multi_region import links, replicas, reports
@@ -114,6 +115,7 @@ DECLARATIONS: Final = (
     *clock.DECLARATIONS,
     *backups.DECLARATIONS,
     *archive.DECLARATIONS,
+    *take_back.DECLARATIONS,
     *public_address.DECLARATIONS,
     *settings.DECLARATIONS,
     *restore.DECLARATIONS,

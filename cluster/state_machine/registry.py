@@ -24,7 +24,16 @@ from keycluster.cluster.state_machine.iam import (
     users,
 )
 from keycluster.cluster.state_machine.key_stores import hsm_clusters, stores
-from keycluster.cluster.state_machine.keys import aliases, grants, imports, last_use, lifecycle, policies, tags
+from keycluster.cluster.state_machine.keys import (
+    aliases,
+    grants,
+    imports,
+    last_use,
+    lifecycle,
+    policies,
+    tags,
+    take_back,
+)
 from keycluster.cluster.state_machine.keys import rotation as key_rotation
 from keycluster.cluster.state_machine.multi_region import links, receive, replicas
 from keycluster.cluster.state_machine.region import access_keys as region_access_keys
@@ -81,6 +90,7 @@ HANDLERS: Final = handler_table(
     time_correction.HANDLERS,
     backups.HANDLERS,
     archive.HANDLERS,
+    take_back.HANDLERS,
     public_address.HANDLERS,
     restore.HANDLERS,
     region_rotation.HANDLERS,

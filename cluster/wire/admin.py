@@ -73,6 +73,9 @@ class ArchiveStatus(Shape, frozen=True, kw_only=True):
     """The time for which the oldest write has waited for the archive. Absent if this node doesn't archive."""
     waiting_keys: int
     """The number of keys whose rotation waits for the archive, counted up to 1,000."""
+    own_key: str | None = None
+    """The region's own key with which the store encrypts the archive. It couldn't be read after the region's loss, so
+    `archived_index` is absent."""
 
 
 class BackupExposure(Shape, frozen=True, kw_only=True):
@@ -537,6 +540,76 @@ class SetRecoveryKeyRequest(Shape, frozen=True, kw_only=True):
 
 class SetRecoveryKeyResponse(Shape, frozen=True, kw_only=True):
     """The recovery key is set. Future backups are encrypted to it."""
+
+
+KEYS_FOUND_MAX: Final = 100
+LOST_MATERIALS_MAX: Final = 500
+"""More than a key gets in a century of quarterly rotations, and few enough for one command."""
+MaterialId = Annotated[bytes, Length(16, 16)]
+Nanoseconds = Annotated[int, Range(0, 2**63 - 1)]
+
+
+class FindKeysRequest(Shape, frozen=True, kw_only=True):
+    references: Annotated[tuple[Annotated[str, Length(1, 2_048)], ...], Length(0, KEYS_FOUND_MAX)]
+    """Key ids, aliases, or the ARNs of either."""
+
+
+class FoundKey(Shape, frozen=True, kw_only=True):
+    key_id: str
+    backing_key_ids: tuple[bytes, ...]
+    """The ids of its materials, as ciphertexts name them. Deleted imported material isn't listed."""
+
+
+class FindKeysResponse(Shape, frozen=True, kw_only=True):
+    keys: tuple[FoundKey, ...]
+    founded: int
+    """The region's founding time in nanoseconds. It identifies the region in a backup that has no region id."""
+
+
+class LostMaterial(Shape, frozen=True, kw_only=True):
+    backing_key_id: MaterialId
+    plaintext: Annotated[bytes, Length(1, 16_384)]
+    created: Nanoseconds
+    rotation: Annotated[str, OneOf("INITIAL", "AUTOMATIC", "ON_DEMAND")]
+
+
+class LostKeyUse(Shape, frozen=True, kw_only=True):
+    time: Nanoseconds
+    operation: Annotated[str, Length(1, 64)]
+    event_id: Annotated[bytes, Length(16, 16)]
+
+
+class TakeBackKeyRequest(Shape, frozen=True, kw_only=True):
+    """A key from a backup. If the region has that key, it takes only the materials that it lacks."""
+
+    key_id: Annotated[str, Pattern(r"^[0-9a-f-]{36}$")]
+    account: AccountText
+    key_spec: Annotated[str, Length(1, 64)]
+    key_usage: Annotated[str, Length(1, 64)]
+    created: Nanoseconds
+    materials: Annotated[tuple[LostMaterial, ...], Length(1, LOST_MATERIALS_MAX)]
+    current: MaterialId
+    """The `backing_key_id` of the material that encrypts."""
+    only_materials: bool | None = None
+    """Whether to fail if the key doesn't exist, because the operator hasn't reviewed its policy."""
+    public_key: Annotated[bytes, Length(1, 8_192)] | None = None
+    description: Annotated[str, Length(0, 8_192)] | None = None
+    policy: Annotated[str, Length(1, 131_072)] | None = None
+    """Absent for the default policy."""
+    principal_ids: dict[str, str] | None = None
+    """The unique id for each user's and role's ARN in the policy. A later one of the same name gets no access."""
+    tags: dict[str, str] | None = None
+    rotation_period_in_days: Annotated[int, Range(90, 2_560)] | None = None
+    last_use: LostKeyUse | None = None
+
+
+class TakeBackKeyResponse(Shape, frozen=True, kw_only=True):
+    arn: str
+    is_new: bool
+    """Whether the region lacked the whole key."""
+    key_material_ids: tuple[str, ...]
+    """The materials that it lacked."""
+    key_state: str
 
 
 class DescribeRestoreRequest(Shape, frozen=True, kw_only=True):

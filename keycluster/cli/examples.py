@@ -28,6 +28,7 @@ _ARGUMENTS: Final = {
     "key put-policy": ["alias/app policy.json --preview"],
     "key rotate": ["alias/app"],
     "key schedule-deletion": ["alias/app --days 7"],
+    "key take-back": ["s3://kms", "s3://kms 1234abcd-12ab-34cd-56ef-1234567890ab"],
     "alias create": ["alias/app 1234abcd-12ab-34cd-56ef-1234567890ab"],
     "data encrypt": ["--key alias/app --context tenant=acme --in secret.txt"],
     "data decrypt": ["--context tenant=acme --in secret.b64"],

@@ -91,8 +91,17 @@ ADDED_FLAGS: Final = {
 }
 """New flags of released commands that would otherwise make a released abbreviation ambiguous."""
 ADDED_IN_0_5: Final = {
-    **dict.fromkeys(("audit query", "audit usage", "audit verify", "backup create", "backup verify"), ("--env-file",)),
-    **dict.fromkeys(("region restore", "region confirm-restore"), ("--env-file",)),
-    "setup": ("--restore", "--region", "--shares-file", "--until", "--lose-later-keys", "--partial", "--trust-log"),
+    **dict.fromkeys(("audit query", "audit usage", "audit verify", "region confirm-restore"), ("--env-file",)),
+    **dict.fromkeys(("region restore", "backup create", "backup verify"), ("--env-file", "--hidden-versions")),
+    "setup": (
+        "--restore",
+        "--region",
+        "--shares-file",
+        "--until",
+        "--lose-later-keys",
+        "--partial",
+        "--trust-log",
+        "--hidden-versions",
+    ),
 }
 """The same for release 0.5.0. These also give way to `ADDED_FLAGS`, which release 0.4.0 had."""

@@ -131,7 +131,7 @@ CHECKS: Final = (
         {"archive": _warning("Give all nodes the same [archive] settings, and a store that they can write to.")},
         (
             *("NoRecoveryKey", "NoBackup", "BackupOld", "KeysUnprotected"),
-            *("ArchiveLagging", "ArchiveFailing", "ArchiveSnapshotOverdue"),
+            *("ArchiveLagging", "ArchiveFailing", "ArchiveNeedsOwnKey", "ArchiveSnapshotOverdue"),
         ),
         topics=("hsm",),
     ),

@@ -27,6 +27,7 @@ from keycluster.node.archive.segment_writer import WAIT_S_MIN, LogSource, Segmen
 from keycluster.node.archive.snapshot_writer import SnapshotWriter
 from keycluster.node.archive.status import ArchiverCondition, has_settings
 from keycluster.node.archive.upkeep import ChainChecker, prune
+from keycluster.node.backup.own_keys import find_key
 from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.interface import Consensus
@@ -34,7 +35,7 @@ from keycluster.node.consensus.table_watcher import TableWatcher
 
 SNAPSHOT_EVERY_NS: Final = DAY
 DOUBT_EVERY_S: Final = 3_600.0
-"""The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
+"""The minimum interval between snapshots that replace doubtful ones. A diverged node causes doubt at each restart."""
 CHECK_EVERY_S: Final = 300.0
 REREAD_S_MAX: Final = 10.0
 PRUNE_EVERY_S: Final = 3_600.0
@@ -96,6 +97,9 @@ class Archiver:
         consensus.subscribe(self._segments)
         self._failure: str | None = None
         self._repaired: tuple[ChainFault, float] | None = None
+        self._repair_backoff = Backoff(first_s=RETRY_S, longest_s=CHECK_EVERY_S)
+        self._own_key: str | None = None  # The region's key that encrypted a part of the chain at the last check.
+        self._checked_snapshot = ""  # The id of the chain's snapshot at that time.
         self._check_at = -inf
         self._checked: trio.Event | None = None  # For the callers of `check_now` that wait for the next step.
         self._rereads = False  # Whether the next check is a requested one.
@@ -118,20 +122,22 @@ class Archiver:
             lag_s=self._segments.lag_s,
             failure=self._segments.failure or self._failure or self._snapshot_failure,
             repaired=self._repaired[0].value if self._repaired is not None and is_recent else None,
+            own_key=self._own_key,
         )
 
     async def check_now(self) -> None:
         """Compares the store with the chain, and returns once `condition` has the result. The caller sets a deadline.
 
-        A node that doesn't serve checks nothing, because its chain may be outdated. The leader also reads the chain
-        again, for up to `REREAD_S_MAX`, and archives a segment: an idle region wouldn't notice that it may no longer.
+        A node that doesn't serve checks nothing, because its chain may be outdated. The leader first archives a
+        segment, because an idle region wouldn't notice a new permission or encryption. It also reads the chain again,
+        for up to `REREAD_S_MAX`.
         """
+        if self._destination.is_leader:
+            await self._segments.flush()
         if self._checked is None:
             self._checked = trio.Event()
         self._watcher.ring()
         await self._checked.wait()
-        if self._destination.is_leader and self._failure is None:
-            await self._segments.flush()
 
     def _check_soon(self) -> None:
         self._check_at = -inf
@@ -180,19 +186,29 @@ class Archiver:
         if chain is None or not self._segments.has_entries_after(chain.end):
             wait_s = GAP_S if chain is not None and len(view.membership.members) > 1 else 0
             return await self._snapshot_after(wait_s, archive, begins_chain=True)
-        if (fault := await self._check(archive, chain)) is not None:
-            return await self._repair(fault, archive)
-        if self._is_doubtful(chain) or abs(applied_time(view) - chain.snapshot.time) >= SNAPSHOT_EVERY_NS:
+        try:
+            if (fault := await self._check(archive, chain)) is not None:
+                return await self._repair(fault, archive)
+        except ObjectStoreFailed:
+            if self._is_snapshot_due(chain):  # Otherwise one unreadable object would stop all later snapshots.
+                await self._snapshot_after(0, archive, begins_chain=False)
+            raise
+        if self._is_snapshot_due(chain):
             return await self._snapshot_after(0, archive, begins_chain=False)
         self._overdue = self._snapshot_failure = None
         return LOOK_EVERY_S
 
-    def _is_doubtful(self, chain: ArchiveChain) -> bool:
-        """Whether a member with a wrong state may have written the snapshot, or the digests of later segments."""
-        diverged, now = self._diverged_upto(), trio.current_time()
-        if diverged is not None and diverged > self._doubtful_upto and now - self._doubted_at >= DOUBT_EVERY_S:
-            self._doubtful_upto, self._doubted_at = diverged, now
-        return chain.snapshot.index <= self._doubtful_upto
+    def _is_snapshot_due(self, chain: ArchiveChain) -> bool:
+        if (diverged := self._diverged_upto()) is not None:
+            self._doubt(diverged)  # A member with a wrong state may have written the snapshot, or later digests.
+        age = abs(applied_time(self._consensus.view) - chain.snapshot.time)
+        return chain.snapshot.index <= self._doubtful_upto or age >= SNAPSHOT_EVERY_NS
+
+    def _doubt(self, index: LogIndex) -> None:
+        """Asks for a snapshot beyond `index`."""
+        now = trio.current_time()
+        if index > self._doubtful_upto and now - self._doubted_at >= DOUBT_EVERY_S:
+            self._doubtful_upto, self._doubted_at = index, now
 
     def _needs_configuration(self) -> bool:
         """Any node starts the archive. If the nodes' settings differ, the leader's apply."""
@@ -219,7 +235,7 @@ class Archiver:
     async def _check(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
         """Compares the store with the chain, if that is due. The leader prunes only a store that has passed."""
         now, is_leader = trio.current_time(), self._destination.is_leader
-        if now < self._check_at:
+        if now < self._check_at and chain.snapshot.id == self._checked_snapshot:
             return None
         fault = await self._destination.check_end(archive, chain)
         if fault is None and is_leader:
@@ -229,11 +245,27 @@ class Archiver:
                 fault = await ChainChecker(self._helpers).check(self._destination.timeline(archive), chain)
         if fault is not None:
             return fault
+        await self._check_encryption(archive, chain, self._checker.encryption_keys if is_leader else set())
         self._failure, self._check_at, self._rereads = None, now + CHECK_EVERY_S, False
+        self._checked_snapshot = chain.snapshot.id
+        self._repair_backoff.reset()
         if is_leader and now >= self._prune_at:
             self._prune_at = now + PRUNE_EVERY_S
             await self._prune(archive, chain)
         return None
+
+    async def _check_encryption(self, archive: ArchiveRecord, chain: ArchiveChain, known: set[str]) -> None:
+        """Looks for the region's own keys among the `known` ones, and those that encrypt the chain's newest object."""
+        timeline, view = self._destination.timeline(archive), self._consensus.view
+        if chain.segment is not None and chain.end > chain.snapshot.index:
+            newest = [names.segment_name(chain.segment)]
+        else:
+            newest = await timeline.first_names(names.snapshot_directory(chain.snapshot), count=1)
+        current = await timeline.encryption_keys(newest)
+        own = {key for key in current | known if find_key(view, key)}
+        self._own_key = min(own, default=None)
+        if own and not own & current:  # The bucket's setting was corrected, but the chain still needs older objects.
+            self._doubt(chain.end)
 
     async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
         """Begins a new chain. Another node only reports the fault, because its own view of the store may be wrong."""
@@ -246,6 +278,8 @@ class Archiver:
             return RETRY_S
         log.error("the archive begins again with a snapshot", place=self._destination.place, reason=fault.value)
         self._repaired = fault, trio.current_time()
+        # A store that damages every new object must not be filled with snapshots.
+        self._snapshot_at = trio.current_time() + self._repair_backoff.take()
         return 0
 
     async def _prune(self, archive: ArchiveRecord, chain: ArchiveChain) -> None:

@@ -1,7 +1,7 @@
 """Reads an archive's objects, and checks each against its name and its timeline."""
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,6 +17,7 @@ from keycluster.node.backup.file import BackupFile, Progress
 from keycluster.node.backup.format import HASH_BYTES, PART_BYTES, START_BYTES_MAX, TAG_BYTES, BackupRefused
 
 READ_AHEAD: Final = 8
+ATTEMPTS: Final = 3
 OBJECT_BYTES_MAX: Final = START_BYTES_MAX + names.PARTS_PER_OBJECT * (PART_BYTES + TAG_BYTES) + HASH_BYTES
 
 
@@ -117,10 +118,32 @@ async def read_segment(timeline: Timeline, segment: ArchivedSegment) -> bytes:
 
 
 async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
-    try:
-        found = await timeline.store.read(timeline.prefix + name, bytes_max=bytes_max)
-    except ObjectTooLarge:
-        raise BackupRefused("it is larger than any that a node writes") from None
-    if found is None:
-        raise BackupRefused("it was deleted while the archive was read")
-    return found.content
+    """Raises `BackupRefused` for a fault of this object, and `ObjectStoreFailed` for one of the store.
+
+    A store with checksums returns no damaged bytes, but the error that it also returns in an outage. So an object
+    counts as damaged if it fails `ATTEMPTS` times, and another one can be read after each.
+    """
+    for _ in range(ATTEMPTS):
+        try:
+            found = await timeline.store.read(timeline.prefix + name, bytes_max=bytes_max)
+        except ObjectTooLarge:
+            raise BackupRefused("it is larger than any that a node writes") from None
+        except ObjectStoreFailed as error:
+            if not await _can_read_another(timeline, name):
+                raise ObjectStoreFailed(f"{error}, at {name}") from None
+            failure = str(error)
+            continue
+        if found is None:
+            raise BackupRefused("it was deleted while the archive was read")
+        return found.content
+    raise BackupRefused(f"it is damaged: the store returns other objects, but for this one only {failure}")
+
+
+async def _can_read_another(timeline: Timeline, name: str) -> bool:
+    """Tries the oldest segments and snapshots. Raises `ObjectStoreFailed` if they can't even be listed."""
+    for directory in (names.CHANGES, names.SNAPSHOTS):
+        for other in await timeline.first_names(directory, count=2):
+            with suppress(ObjectStoreFailed, ObjectTooLarge):
+                if other != name and await timeline.store.read(timeline.prefix + other, bytes_max=OBJECT_BYTES_MAX):
+                    return True
+    return False

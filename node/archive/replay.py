@@ -1,6 +1,6 @@
 """Rebuilds a region's state from its archive, by applying the segments' entries to a snapshot."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
@@ -12,9 +12,9 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.failures import describe_bug
 from keycluster.cluster.leases.messages import digests_differ
 from keycluster.cluster.raft.messages import Entry, EntryKind
-from keycluster.cluster.schema.commands import time_of
+from keycluster.cluster.schema.commands import Outcome, time_of
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
-from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
+from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, StateWriter, Table, decode_record
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.rotation import load_generations
@@ -50,8 +50,17 @@ class LaterMaterial:
 class Replay:
     """A state that is rebuilt in a directory of its own. Call `close` afterwards."""
 
-    def __init__(self, plan: RestorePlan, key: OpenRecoveryKey, folder: Path, environment: Environment) -> None:
+    def __init__(
+        self,
+        plan: RestorePlan,
+        key: OpenRecoveryKey,
+        folder: Path,
+        environment: Environment,
+        *,
+        apply: Callable[[StateWriter, Entry], Outcome] = apply_entry,
+    ) -> None:
         """Decrypts and verifies the plan's snapshot. Blocking. Raises `BackupRefused`, `StoreError` or OSError."""
+        self._apply_entry = apply
         self._plan = plan
         self._key = key
         self._folder = folder
@@ -133,7 +142,7 @@ class Replay:
     def _apply_batch(self, entries: Sequence[Entry], voids: Collection[LogIndex], before: LogIndex) -> None:
         decisions = {entry.index: entry.index in voids for entry in entries}
         try:
-            self._state.apply(entries, partial(apply_as_decided, apply_entry, decisions))
+            self._state.apply(entries, partial(apply_as_decided, self._apply_entry, decisions))
         except (StoreError, OSError):
             raise
         except Exception as bug:  # noqa: BLE001  # The operator still needs a way to restore the earlier entries.
@@ -141,16 +150,19 @@ class Replay:
             raise BackupRefused(_stop_at(before, f"{reason} ({describe_bug(bug)})")) from None
         self._state.refresh()
 
-    def as_backup(self) -> OpenedBackup:
-        """Returns the state as a backup, which is valid until the directory is removed. Blocking.
-
-        Domain keys that are newer than the snapshot come from the state, which has them wrapped to the recovery key.
-        """
-        region, disk, state = self._origin.region, self._environment.disk, self._state
-        in_use, record = [one.number for one in load_generations(self.view)], load_recovery_key(self.view)
+    def keyring_for(self, state: StateReader) -> Keyring:
+        """Returns the snapshot's domain keys, and the newer ones that a state has, wrapped to the recovery key."""
+        region, record, held = self._origin.region, load_recovery_key(state), dict(self._keyring.export())
         if record is not None:
-            for number, key in open_generations(record, self._key, region=region, entropy=self._environment.entropy):
-                self._keyring.add(number, key)
+            held |= open_generations(record, self._key, region=region, entropy=self._environment.entropy)
+        return Keyring(region, held, max(held))
+
+    def as_backup(self) -> OpenedBackup:
+        """Returns the state as a backup, which is valid until the directory is removed. Blocking."""
+        region, disk, state = self._origin.region, self._environment.disk, self._state
+        in_use = [one.number for one in load_generations(self.view)]
+        for number, key in self.keyring_for(self.view).export():
+            self._keyring.add(number, key)
         while state.view.generation < in_use[0]:  # The restored node must not need a retired domain key.
             state.move_to(in_use[-1])
         generations = tuple(held for held in self._keyring.export() if held[0] >= in_use[0])
@@ -164,15 +176,18 @@ class Replay:
 
 def later_materials(state: StateReader, later: StateReader) -> Iterator[LaterMaterial]:
     """Yields the key material that only the `later` state has, including the keys of custom key stores."""
+    for key in all_keys(later):
+        earlier = load_key(state, key.key_id)
+        for material in key.backing_keys:
+            known = None if earlier is None else earlier.backing_key(material.id)
+            if known is None or (material.token and not known.token):
+                yield LaterMaterial(key.account, key.key_id, material.id, material.created, earlier is None)
+
+
+def all_keys(state: StateReader) -> Iterator[KeyRecord]:
     after: bytes | None = None
-    while rows := later.scan(Table.KEYS, after=after, limit=SCAN_ROWS):
-        for _, row in rows:
-            key = decode_record(row, KeyRecord)
-            earlier = load_key(state, key.key_id)
-            for material in key.backing_keys:
-                known = None if earlier is None else earlier.backing_key(material.id)
-                if known is None or (material.token and not known.token):
-                    yield LaterMaterial(key.account, key.key_id, material.id, material.created, earlier is None)
+    while rows := state.scan(Table.KEYS, after=after, limit=SCAN_ROWS):
+        yield from (decode_record(row, KeyRecord) for _, row in rows)
         after = rows[-1][0]
 
 

@@ -52,7 +52,7 @@ class SnapshotWriter:
         try:
             backup = None
             with trio.move_on_after(COPY_S_MAX):
-                backup = await self._producer.begin(with_region_id=True)
+                backup = await self._producer.begin(with_region_id=True, with_fork=True)
             # After a new recovery key, the copy may have writes that the old shares must not open.
             if backup is None or not self._is_in_epoch(archive):
                 return False

@@ -27,6 +27,8 @@ class ArchiverCondition:
     """The reason why this node's last access to the store failed."""
     repaired: str | None
     """The reason why this node has recently begun a new chain."""
+    own_key: str | None = None
+    """The region's own key with which the store encrypts the chain. Nothing there counts as backed up then."""
 
 
 def has_settings(archive: ArchiveRecord, config: ArchiveConfig) -> bool:
@@ -42,7 +44,8 @@ def archive_status(state: StateReader, condition: ArchiverCondition | None) -> A
     archive, region = load_archive(state), load_region(state)
     if archive is None or region is None:
         return None
-    chain = archive.chain
+    own_key = None if condition is None else condition.own_key
+    chain = None if own_key else archive.chain
     is_here = condition is not None and str(condition.config.objects) == archive.place
     return ArchiveStatus(
         place=archive.place,
@@ -53,6 +56,7 @@ def archive_status(state: StateReader, condition: ArchiverCondition | None) -> A
         last_snapshot=None if chain is None else chain.snapshot.time / SECOND,
         lag_seconds=condition.lag_s if condition is not None and is_here else None,
         waiting_keys=len(unarchived_keys(state, limit=WAITING_COUNTED_MAX)),
+        own_key=own_key,
     )
 
 

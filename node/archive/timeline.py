@@ -78,6 +78,10 @@ class Timeline:
         page = await self.store.names(self.prefix + directory, after=after and self.prefix + after, count=count)
         return [name.removeprefix(self.prefix) for name in page]
 
+    async def encryption_keys(self, objects: Iterable[str]) -> set[str]:
+        """Returns the KMS keys with which the store has encrypted these objects."""
+        return {key for name in objects if (key := await self.store.encryption_key(self.prefix + name))}
+
     async def _pages(self, directory: str, after: str) -> AsyncGenerator[list[str], None]:
         while page := await self.first_names(directory, after=after, count=PAGE_NAMES):
             yield page

@@ -3,6 +3,8 @@
 from functools import partial
 from hashlib import sha256
 
+import structlog
+
 from keycluster.cluster.environment import Helpers, ObjectStore
 from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment
 from keycluster.cluster.types import ClusterTime
@@ -12,6 +14,8 @@ from keycluster.node.archive.reading import checked_head, read_part, read_segmen
 from keycluster.node.archive.timeline import PAGE_NAMES, ListedSnapshot, Timeline, follow
 from keycluster.node.backup.format import HASH_BYTES, BackupRefused
 
+log = structlog.get_logger(__name__)
+
 
 class ChainChecker:
     """Checks that the newest snapshot and all later segments exist, and reads each of them back once."""
@@ -20,6 +24,8 @@ class ChainChecker:
         self._helpers = helpers
         self._snapshot = ""  # The id of the snapshot that was read back.
         self._segment: ArchivedSegment | None = None  # The last segment after it that was read back.
+        self.encryption_keys: set[str] = set()
+        """The KMS keys with which the store has encrypted those objects."""
 
     async def check(self, timeline: Timeline, chain: ArchiveChain) -> ChainFault | None:
         """Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises `ObjectStoreFailed`."""
@@ -32,15 +38,20 @@ class ChainChecker:
             return ChainFault.DIVERGED
         if path.end < chain.end:
             return ChainFault.MISSING
+        name = names.snapshot_directory(listed.snapshot)
         try:
             if self._snapshot != chain.snapshot.id:
                 await self._read_snapshot(timeline, listed)
+                self.encryption_keys = await timeline.encryption_keys(map(names.part_name, listed.parts))
                 self._snapshot, self._segment = chain.snapshot.id, None
             read_upto = 0 if self._segment is None else self._segment.last
             for segment in [one for one in path.segments if read_upto < one.last <= chain.end][:PAGE_NAMES]:
+                name = names.segment_name(segment)
                 await self._helpers.compute(partial(checked_head, await read_segment(timeline, segment), segment, None))
+                self.encryption_keys |= await timeline.encryption_keys([name])
                 self._segment = segment
-        except BackupRefused:
+        except BackupRefused as refusal:
+            log.warning("an archived object is damaged", name=timeline.prefix + name, reason=str(refusal))
             return ChainFault.DAMAGED
         return None
 

@@ -34,6 +34,8 @@ class TimelineReport:
     """The header of the newest intact snapshot."""
     ranges: list[RestorableRange] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+    encryption_keys: set[str] = field(default_factory=set)
+    """The KMS keys with which the store has encrypted the newest snapshot, and the last segment after it."""
 
 
 async def verify_timeline(
@@ -63,6 +65,9 @@ async def verify_timeline(
     report.newest = heads[-1][1]
     times, named = await _read_segments(timeline, segments, report, progress)
     intact = [segment for segment in segments if segment in times]
+    first_part = next(listed.parts[0] for listed in complete if listed.snapshot == heads[-1][0])
+    last = (names.segment_name(one) for one in intact[-1:] if one.last > first_part.snapshot.index)
+    report.encryption_keys = await timeline.encryption_keys([names.part_name(first_part), *last])
     for snapshot, head in heads:
         if report.ranges and snapshot.follows > report.ranges[-1].last:
             report.problems.append(f"the entries after index {report.ranges[-1].last} can't be restored")

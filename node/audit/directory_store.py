@@ -59,6 +59,9 @@ class DirectoryStore:
     async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
         return await self._run(partial(self._read, name, bytes_max))
 
+    async def encryption_key(self, name: str) -> str | None:
+        return None
+
     async def remove(self, name: str) -> None:
         await self._run(partial(self._remove, self._root / name))
 

@@ -4,7 +4,7 @@ The replicated state has no index for this, so each node counts for itself: it s
 those that were written. A write only notes the key's id. If the archive gets the write soon, the key is never read.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
@@ -53,10 +53,10 @@ class Horizon(NamedTuple):
         return self.unindexed is not None and _arrival(key, material) <= self.unindexed
 
 
-def load_horizon(state: StateReader) -> Horizon:
+def load_horizon(state: StateReader, *, counts_archive: bool) -> Horizon:
     archive, backup = load_archive(state), load_current_backup(state)
     index, time = (LogIndex(0), ClusterTime(0)) if backup is None else (backup.index, backup.taken)
-    if archive is not None and archive.chain is not None:
+    if counts_archive and archive is not None and archive.chain is not None:
         index, time = max(index, archive.chain.end), max(time, archive.time)
     return Horizon(index, time, None if backup is None or backup.index else backup.taken)
 
@@ -105,8 +105,9 @@ def unprotected(key: KeyRecord, horizon: Horizon) -> Totals | None:
 class ExposureTracker:
     """A `StateCache` of the unprotected keys. `run` keeps it up to date."""
 
-    def __init__(self, view: StateView) -> None:
+    def __init__(self, view: StateView, counts_archive: Callable[[], bool] = lambda: True) -> None:
         self._view = view
+        self._counts_archive = counts_archive
         self._horizon: Horizon | None = None
         self._woken = trio.Event()
         self._cursor: bytes | None = b""  # The last row that the scan has read, or None if it is complete.
@@ -216,7 +217,7 @@ class ExposureTracker:
 
     def _follow_horizon(self) -> Horizon:
         """Drops the keys that have become protected. Begins a scan if that can't be done from the totals."""
-        old, new = self._horizon, load_horizon(self._view)
+        old, new = self._horizon, load_horizon(self._view, counts_archive=self._counts_archive())
         self._horizon = new
         if old is None or (old.log_index, old.unindexed) == (new.log_index, new.unindexed):
             return new

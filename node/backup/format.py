@@ -34,6 +34,7 @@ from keycluster.cluster.crypto.hierarchy import Generations
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.schema.region.records import TimelineFork
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import Since, encode
 from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
@@ -69,6 +70,7 @@ class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     wrapped: bytes  # `BackupSecrets`, wrapped to the recovery key.
     region_id: Annotated[str, Since(3)] = ""  # Empty before version 3, or if a 0.2.0 client requested the backup.
     era: Annotated[int | None, Since(4)] = None  # Tells this history's log indexes from a restored copy's.
+    fork: Annotated[TimelineFork | None, Since(5)] = None  # In an archive, the origin of the snapshot's timeline.
 
     @property
     def parts(self) -> int:
@@ -149,6 +151,7 @@ def begin_backup(
     entropy: Entropy,
     region_id: str = "",
     era: int | None = None,
+    fork: TimelineFork | None = None,
 ) -> tuple[bytes, PartCipher]:
     """Returns the start of a backup file, up to the end of its header, and the cipher for its parts."""
     secrets = BackupSecrets(entropy.random_bytes(SECRET_BYTES), generations, snapshot)
@@ -162,6 +165,7 @@ def begin_backup(
         wrapped=entropy.wrap(encode(secrets), to=key.public_key, info=_wrap_info(region)),
         region_id=region_id,
         era=era,
+        fork=fork,
     )
     encoded = encode(head)
     beginning = MAGIC + _LENGTH.pack(len(encoded)) + encoded

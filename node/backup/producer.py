@@ -85,7 +85,7 @@ class BackupProducer:
         generations = tuple(held for held in self._keyring.export() if held[0] in in_use)
         return seal_recovery_key(key, generations, replaces=replaces, keyring=self._keyring, entropy=self._entropy)
 
-    async def begin(self, *, with_region_id: bool = False, with_era: bool = False) -> Backup:
+    async def begin(self, *, with_region_id: bool = False, with_era: bool = False, with_fork: bool = False) -> Backup:
         """Starts a backup by copying the current state. Raises KmsError."""
         if self._turn.locked() or (self._backup is not None and self._is_fetched(self._backup)):
             raise ConflictException("Another backup is being fetched from this node: try another node, or retry later")
@@ -107,6 +107,7 @@ class BackupProducer:
                 region=self._region,
                 region_id=region.region_id if with_region_id and region is not None else "",
                 era=clock.era if with_era and clock is not None and version >= features.BACKUP_INDEX.since else None,
+                fork=region.fork if with_fork and region is not None else None,
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=copy.snapshot,

@@ -42,6 +42,7 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 from keycluster.node.addresses import AddressMalformed, split_address
+from keycluster.node.backup.own_keys import find_key
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.peer_link import LeaseTiming
 from keycluster.node.identity.certificates import open_authority
@@ -152,6 +153,7 @@ class Admitter:
             peer_addresses=tuple(known.peer_address for known in introducible(load_members(view)))[:CONTACTS_MAX],
             settings=shared.settings,
             variables=shared.variables,
+            has_key=find_key(view, request.key) is not None,
         )
         return _prepare(None, preview, question, secret, secrets).answer
 

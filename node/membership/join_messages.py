@@ -113,6 +113,8 @@ class PreviewRequest(Struct, frozen=True, array_like=True, forbid_unknown_fields
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     node: Text
     """The name that the new node would like."""
+    key: Annotated[str, Meta(max_length=2_048), Since(5)] = ""
+    """The KMS key with which the new node's bucket encrypts."""
 
 
 class Preview(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -129,6 +131,8 @@ class Preview(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The settings that all nodes should have alike (`shared_settings.py`), as a JSON object."""
     variables: tuple[tuple[str, str], ...]
     """The environment variables that locate the buckets."""
+    has_key: Annotated[bool, Since(5)] = False
+    """Whether the request's `key` is one of the region's own."""
 
 
 class _Proven(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -179,7 +183,7 @@ def is_question_proven(question: bytes, *, secret: bytes, server_certificate: by
 
 def answer(response: Admission | Preview, *, question: bytes, secret: bytes, server_certificate: bytes) -> bytes:
     """Encodes the response to a join request, with its proof. Raises `JoinMalformed` if it doesn't fit in a frame."""
-    body = _encoder.encode(response)
+    body = encode(response) if isinstance(response, Preview) else _encoder.encode(response)
     side = Side.REGION if isinstance(response, Admission) else Side.PREVIEWING_REGION
     proof = _prove(secret, side, server_certificate, hashlib.sha256(question).digest() + body)
     payload = _encoder.encode(_Proven(body, proof))

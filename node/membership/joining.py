@@ -140,7 +140,7 @@ async def join_region(config: NodeConfig, token: JoinToken, *, environment: Envi
     return JoinedRegion(region=admitted.region, client_ca=admitted.client_ca, members=len(admitted.contacts))
 
 
-async def preview_region(token: JoinToken, *, node: str, environment: Environment) -> Preview | None:
+async def preview_region(token: JoinToken, *, node: str, environment: Environment, key: str = "") -> Preview | None:
     """Returns the settings for a node that would join with this token, or None if the region's version has no previews.
 
     The token stays valid. Raises `JoinFailed`.
@@ -148,7 +148,7 @@ async def preview_region(token: JoinToken, *, node: str, environment: Environmen
 
     async def ask_at(address: str) -> Preview:
         async with _connection(address, environment) as (stream, server):
-            request = PreviewRequest(token.token_id, environment.entropy.random_bytes(NONCE_BYTES), node)
+            request = PreviewRequest(token.token_id, environment.entropy.random_bytes(NONCE_BYTES), node, key)
             question = ask(request, secret=token.secret, server_certificate=server)
             payload = await _exchange(stream, question)
             preview = read_preview(payload, question=question, secret=token.secret, server_certificate=server)

@@ -72,12 +72,12 @@ def restore_region(
     access_key: AccessKeySecret,
     environment: Environment,
     seal: Seal | None = None,
-    adopt_settings: Callable[[FormerSettings], Sequence[CommandBody]] = lambda _: (),
+    adopt_settings: Callable[[StateReader], Sequence[CommandBody]] = lambda _: (),
 ) -> RestoredRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
-    `seal` replaces the configured one. `adopt_settings` is called before the node is complete, so that no interruption
-    leaves a node without them. It returns commands for the new operator to run first.
+    `seal` replaces the configured one. `adopt_settings` gets the state before the node is complete, so that no
+    interruption leaves a node without them. It returns commands for the new operator to run first.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `RestoreFailed`, `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError`, `StoreError` or `OSError`,
@@ -121,7 +121,7 @@ def restore_region(
             running_ns = RunningTime(0) if clock is None else clock.running_ns
             commands = [
                 encode_command(command, region_caller(config.node)),
-                *(encode_command(body, operator, asked=running_ns) for body in adopt_settings(former)),
+                *(encode_command(body, operator, asked=running_ns) for body in adopt_settings(state.view)),
             ]
             payloads = [stamp(one, now, running_ns) for one in commands]
             _begin(config, backup.snapshot, payloads, state, keyring, environment=environment)

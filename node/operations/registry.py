@@ -49,6 +49,7 @@ from keycluster.node.operations.handlers.keys import (
     search,
     tagged_keys,
     tags,
+    take_back,
 )
 from keycluster.node.operations.handlers.keys import rotation as key_rotation
 from keycluster.node.operations.handlers.multi_region import links, replicas
@@ -128,6 +129,7 @@ OPERATOR_HANDLERS: Final = handler_table(
     quotas.OPERATOR_HANDLERS,
     clock.OPERATOR_HANDLERS,
     archive.OPERATOR_HANDLERS,
+    take_back.OPERATOR_HANDLERS,
     public_address.OPERATOR_HANDLERS,
     backups.OPERATOR_HANDLERS,
     restore.OPERATOR_HANDLERS,

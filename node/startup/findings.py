@@ -1,6 +1,6 @@
 """The input and the results of the start-up checks."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,6 +26,8 @@ class NextStart:
     """The configuration in use, if the node checks itself. Its other actors watch its stores and its certificate."""
     writes_probe: bool = False
     """Whether s3:PutObject is tested even if that creates the small probe object that a node would create."""
+    is_own_key: Callable[[str], bool | None] = field(default=lambda _: None)
+    """Tells whether the KMS key that a store names is the region's, or returns None if that is unknown. Blocking."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
+from keycluster.node.backup.own_keys import cycle_text
 from keycluster.node.config import NodeConfig
 from keycluster.node.startup.findings import Finding, NextStart, skipped, warning
 from keycluster.node.startup.paths import can_be_made, user_name
@@ -48,10 +49,21 @@ def _check_bucket(table: str, bucket: Bucket, start: NextStart) -> Iterator[Find
     store = open_bucket(bucket, os.environ if start.variables is None else start.variables, request_s_max=REQUEST_S_MAX)
     if start.running is None:
         yield from trio.run(_contact, table, store, start.writes_probe)
+        if table == "archive":
+            yield from _check_encryption(store, start)
+
+
+def _check_encryption(store: "S3Bucket", start: NextStart) -> Iterator[Finding]:
+    key = trio.run(store.default_encryption_key) if start.writes_probe else None
+    if key is not None and (is_own := start.is_own_key(key)) is not False:
+        unknown = (
+            f"the store encrypts {store} with the KMS key {key}. `keycluster doctor` tells if that is this region's"
+        )
+        yield Finding(f"archive.objects: {cycle_text(store, key) if is_own else unknown}", is_error=bool(is_own))
 
 
 async def _contact(table: str, store: "S3Bucket", writes_probe: bool) -> list[Finding]:
-    from keycluster.node.system.bucket import PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
+    from keycluster.node.system.bucket import DENIED, PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
 
     findings = []
     has_probe = await store.has_probe()
@@ -64,6 +76,8 @@ async def _contact(table: str, store: "S3Bucket", writes_probe: bool) -> list[Fi
         try:
             await store.names("", after="", count=1)
         except ObjectStoreFailed as error:
+            if str(error) not in DENIED:
+                raise
             raise ObjectStoreFailed(f"{error}: the archive needs s3:ListBucket") from None
     elif store.warning:
         findings.append(warning(f"{table}.objects: {store.warning}"))

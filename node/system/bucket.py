@@ -5,7 +5,7 @@ Only nodes and commands that use a bucket import this module, and only they need
 Objects are created with a conditional put. If the store ignores or rejects the condition, each object is read first.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -43,6 +43,12 @@ PROBE: Final = b"Keycluster tries to create this object twice, to see whether th
 UNKNOWN_CONDITION: Final = frozenset({"NotImplemented", "InvalidArgument", "InvalidRequest", "UnsupportedArgument"})
 """Error codes with which a store may reject `If-None-Match`, besides status 501."""
 DENIED: Final = frozenset({"AccessDenied", "403 Forbidden"})
+KEY_HEADER: Final = "x-amz-server-side-encryption-aws-kms-key-id"
+KEY_CHARS_MAX: Final = 2_048
+ORDER_SAMPLE: Final = 500
+"""The fewest names by which a listing's order is judged. They fit into one response."""
+REPEATS_MAX: Final = 10_000
+"""A listing that repeats this many names goes in circles."""
 
 T = TypeVar("T")
 Progress = Callable[[int], None]
@@ -64,6 +70,8 @@ class S3Bucket:
         """Whether the store honours conditional puts. None until it has been probed."""
         self._mode = "create"
         """The put mode: `create`, or `overwrite` if the store rejects conditional puts."""
+        self._is_versioned = False
+        """Whether the last put got a version id."""
         self._may_read = False
         """Whether the credentials are known to allow s3:GetObject."""
 
@@ -72,7 +80,7 @@ class S3Bucket:
 
     @property
     def warning(self) -> str | None:
-        if self._keeps_objects is not False:
+        if self._keeps_objects is not False or self._is_versioned:
             return None
         fault = "overwrites objects despite conditional puts" if self._mode == "create" else "has no conditional puts"
         return f"{self._bucket} {fault}: enable versioning or Object Lock, or use another store"
@@ -81,18 +89,26 @@ class S3Bucket:
 
     async def folders(self, prefix: str) -> Sequence[str]:
         found = await self._request(obstore.list_with_delimiter, prefix)
-        return [f"{folder}/" for folder in found["common_prefixes"]]
+        return sorted({f"{folder}/" for folder in found["common_prefixes"] if folder.startswith(prefix)})
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
-        def first_page(store: Any) -> Any:
-            return next(obstore.list(store, prefix, offset=after or None, chunk_size=count), [])
+        def first(store: Any) -> list[str]:
+            pages = obstore.list(store, prefix, offset=after or None, chunk_size=max(count, ORDER_SAMPLE))
+            return first_names((map(_name_of, page) for page in pages), prefix, after=after, count=count)
 
-        return [_name_of(found) for found in await self._request(first_page)]
+        return await self._request(first)
+
+    async def encryption_key(self, name: str) -> str | None:
+        headers, _ = await self._client.run(partial(self._client.get, "HEAD", name, {}))
+        return headers.get(KEY_HEADER, "")[:KEY_CHARS_MAX] or None
 
     async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
+        return await self._read(name, bytes_max, {})
+
+    async def _read(self, name: str, bytes_max: int, options: Any) -> StoredObject | None:
         def get(store: Any) -> StoredObject | None:
             try:
-                found = obstore.get(store, name)
+                found = obstore.get(store, name, options=options)
             except FileNotFoundError:
                 return None
             if found.meta["size"] > bytes_max:
@@ -108,8 +124,7 @@ class S3Bucket:
     # Large files, directly below the bucket's prefix.
 
     async def file_names(self) -> Sequence[str]:
-        """Returns the names of all files, in no particular order."""
-        return [one["path"] for one in (await self._request(obstore.list_with_delimiter))["objects"]]
+        return sorted({one["path"] for one in (await self._request(obstore.list_with_delimiter))["objects"]})
 
     async def upload(self, name: str, source: Path, size: int, progress: Progress) -> bool:
         """Uploads a file of `size` bytes, and returns whether the bucket has versioning enabled.
@@ -164,6 +179,12 @@ class S3Bucket:
         """Tests that objects can be created. Only the probe object is written."""
         self._keeps_objects = await self._client.run(self._probe)
 
+    async def default_encryption_key(self) -> str | None:
+        """Returns `encryption_key` for a new object. It rewrites the probe object, which may predate the setting."""
+        with suppress(RequestRefused):  # A bucket policy may require conditional puts.
+            await self._client.run(partial(self._put, PROBE_NAME, PROBE, NO_METADATA, mode="overwrite"))
+        return await self.encryption_key(PROBE_NAME)
+
     async def has_probe(self) -> bool:
         """Whether the probe object is known to exist."""
         return await self._client.run(self._has_probe)
@@ -215,12 +236,13 @@ class S3Bucket:
         options: dict[str, Any] = {"mode": mode or self._mode, "attributes": attributes}
         try:
             # A multipart upload would need more permissions.
-            self._client.request(obstore.put, name, content, use_multipart=False, **options)
+            stored = self._client.request(obstore.put, name, content, use_multipart=False, **options)
         except RequestRefused as refusal:
             raise _naming_permission(refusal, "s3:PutObject") from None
         except AlreadyExistsError:
             self._client.reconnect()  # MinIO closes the connection after this response, without announcing it.
             return False
+        self._is_versioned = stored["version"] not in (None, "null")
         return True
 
     def _holds(self, name: str, content: bytes, metadata: Mapping[str, str]) -> bool:
@@ -246,6 +268,28 @@ class S3Bucket:
                 ask(self._client.request(obstore.get, PROBE_NAME).bytes)
                 self._may_read = True
         return self._may_read
+
+
+def first_names(pages: Iterable[Iterable[str]], prefix: str, *, after: str, count: int) -> list[str]:
+    """Returns what `ObjectStore.names` promises, from a listing that may repeat names, begin too early or be unsorted.
+
+    In a versioned bucket, SeaweedFS repeats the name `after`, which would pass for a fork of the archive.
+    """
+    seen: set[str] = set()
+    wanted: list[str] = []
+    listed, is_sorted = 0, True
+    for page in pages:
+        for name in page:
+            if name not in seen and name > after and name.startswith(prefix):
+                is_sorted = is_sorted and (not wanted or wanted[-1] < name)
+                wanted.append(name)
+            seen.add(name)
+            listed += 1
+        if listed - len(seen) > REPEATS_MAX:
+            raise ObjectStoreFailed("its listing repeats the same names without end")
+        if is_sorted and len(wanted) >= count:  # In an unsorted listing, the first name may come last.
+            break
+    return sorted(wanted)[:count]
 
 
 def _naming_permission(refusal: RequestRefused, permission: str) -> RequestRefused:

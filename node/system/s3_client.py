@@ -1,4 +1,4 @@
-"""Requests to S3 or an S3-compatible store, through `obstore`.
+"""Requests to S3 or an S3-compatible store, through `obstore` or, where that shows too little, through `urllib`.
 
 All requests follow the same rules:
 
@@ -13,17 +13,27 @@ Endpoint and credentials come only from AWS's environment variables. They are re
 would query a cloud's metadata service.
 """
 
+import os
 import re
+import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from email.message import Message
 from functools import partial
+from hashlib import sha256
+from http import HTTPStatus
+from http.client import HTTPException, responses
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
+from urllib.parse import quote, urlencode
+from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request, UnknownHandler
 
 import trio
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import S3Store
 
+from keycluster.cluster.dialling.signing import signed_headers
+from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import (
     Bucket,
     ObjectStoreFailed,
@@ -42,7 +52,12 @@ REQUEST_S_MAX: Final = 50.0
 
 GRACE_S: Final = 5.0
 RETRIES: Final = 4
-_BACKOFF: Final = {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=0.5), "base": 2}
+RETRY_S: Final = 0.1
+RETRY_S_MAX: Final = 0.5
+_BACKOFF: Final = {"init_backoff": timedelta(seconds=RETRY_S), "max_backoff": timedelta(seconds=RETRY_S_MAX), "base": 2}
+RESPONSE_BYTES_MAX: Final = 8 << 20
+"""The limit for `S3Client.get`. A listing of 1,000 versions has about 600 kB."""
+_SYSTEM_CAS: Final = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
 THREADS_MAX: Final = 16
 """The limit on a client's concurrent requests. It exceeds the callers' own concurrency, and is separate from the limit
 on disk threads, since a hung request holds its thread for a long time."""
@@ -104,6 +119,7 @@ class S3Client:
         self._variables: Callable[[], Mapping[str, str]] = lambda: present(variables)
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
         self._opened: tuple[Mapping[str, str], Any] | None = None
+        self._opener: tuple[Mapping[str, str], OpenerDirector] | None = None
         if not callable(variables):
             self._store()
 
@@ -133,6 +149,37 @@ class S3Client:
         self.reconnect()
         return ask(partial(call, self._store(), *arguments, **options))
 
+    def get(self, method: Literal["GET", "HEAD"], name: str, query: Mapping[str, str]) -> tuple[Message, bytes]:
+        """Returns the headers and the body for an object or, without a name, for the bucket. Use it within `run`.
+
+        `obstore` hides the encryption headers, and can't list versions. Raises `ObjectStoreFailed`.
+        """
+        for retry in range(RETRIES):
+            try:
+                return self._get_once(method, name, query)
+            except ObjectStoreFailed as failure:
+                if isinstance(failure, RequestRefused) and failure.status < HTTPStatus.TOO_MANY_REQUESTS:
+                    raise
+            time.sleep(min(RETRY_S * 2**retry, RETRY_S_MAX))
+        return self._get_once(method, name, query)
+
+    def _get_once(self, method: str, name: str, query: Mapping[str, str]) -> tuple[Message, bytes]:
+        variables, opener = self._variables(), self._opener
+        request = _signed_request(self._bucket, variables, method, name, query)
+        try:
+            if opener is None or opener[0] is not variables:
+                opener = self._opener = variables, _open_http(variables)
+            with opener[1].open(request, timeout=self._request_s_max / RETRIES) as response:
+                body = response.read(RESPONSE_BYTES_MAX)
+        except (OSError, HTTPException, ValueError) as error:
+            raise ObjectStoreFailed(f"no connection: {getattr(error, 'reason', type(error).__name__)}") from None
+        if response.status != HTTPStatus.OK:
+            code = _CODE.search(body.decode(errors="replace"))
+            raise RequestRefused(
+                code[1] if code else f"{response.status} {responses.get(response.status)}", response.status
+            )
+        return response.headers, body
+
     def reconnect(self) -> None:
         """Drops all kept connections."""
         self._opened = None
@@ -144,9 +191,9 @@ class S3Client:
         return opened[1]
 
 
-def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: float) -> Any:
-    """Creates an `obstore` client from AWS's environment variables, without connecting. Raises `ObjectStoreUnfit`."""
-    config = {"checksum_algorithm": "SHA256"}  # S3 requires a checksum if the bucket uses Object Lock.
+def _settings(bucket: Bucket, environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the values of AWS's environment variables under `obstore`'s names. Raises `ObjectStoreUnfit`."""
+    config = {}
     for option, names, default in (
         ("access_key_id", ("AWS_ACCESS_KEY_ID",), None),
         ("secret_access_key", ("AWS_SECRET_ACCESS_KEY",), None),
@@ -162,6 +209,40 @@ def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: f
             raise ObjectStoreUnfit(f"{bucket}: the environment variable {name} has an invalid value")
         if value:
             config[option] = value
+    return config
+
+
+def _signed_request(
+    bucket: Bucket, environment: Mapping[str, str], method: str, name: str, query: Mapping[str, str]
+) -> Request:
+    config = _settings(bucket, environment)
+    region, access_key = config["region"], (config["access_key_id"], config["secret_access_key"])
+    endpoint = config.get("endpoint", f"https://s3.{region}.amazonaws.com").rstrip("/")
+    path = f"{bucket.name}/{bucket.below(name).prefix}" if name else bucket.name
+    url = f"{endpoint}/{quote(path)}?{urlencode(sorted(query.items()), quote_via=quote)}".removesuffix("?")
+    headers = {"x-amz-content-sha256": sha256().hexdigest()}
+    if "token" in config:
+        headers["x-amz-security-token"] = config["token"]
+    headers = signed_headers(
+        method, url, headers, b"", service="s3", region=region, access_key=access_key, now=time.time()
+    )
+    return Request(url, headers=headers, method=method)  # noqa: S310  # `_ENDPOINT` allows only HTTP and HTTPS.
+
+
+def _open_http(environment: Mapping[str, str]) -> OpenerDirector:
+    """Creates a client that trusts the CAs that `obstore` does, and follows no redirect."""
+    context, opener = trusting(), OpenerDirector()
+    # A Python that isn't the distribution's has a list of its own, which lacks the company's CAs.
+    for path in (*filter(os.path.exists, _SYSTEM_CAS), *filter(None, [environment.get("AWS_CA_BUNDLE")])):
+        context.load_verify_locations(cadata=read_text(Path(path).read_bytes()).encode("ascii", "ignore").decode())
+    for handler in (ProxyHandler(), HTTPHandler(), HTTPSHandler(context=context), UnknownHandler()):
+        opener.add_handler(handler)
+    return opener
+
+
+def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: float) -> Any:
+    """Creates an `obstore` client from AWS's environment variables, without connecting. Raises `ObjectStoreUnfit`."""
+    config = _settings(bucket, environment) | {"checksum_algorithm": "SHA256"}  # Object Lock requires a checksum.
     client_options: dict[str, Any] = {
         "allow_http": config.get("endpoint", "").startswith("http://"),
         "connect_timeout": timedelta(seconds=min(CONNECT_S_MAX, request_s_max)),

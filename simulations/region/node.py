@@ -48,7 +48,7 @@ from keycluster.simulations.region.environment.clock import SimClock
 from keycluster.simulations.region.environment.entropy import SimEntropy
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from keycluster.simulations.region.environment.network import SimNetwork
-from keycluster.simulations.region.environment.objects import ARCHIVE, SimObjectStore
+from keycluster.simulations.region.environment.objects import SimObjectStore
 from keycluster.simulations.region.environment.process import Process
 from keycluster.simulations.region.environment.wire import Wire
 from keycluster.simulations.region.releases import admit_as_before
@@ -270,7 +270,7 @@ class SimNode:
             network=self._network.of(self.name),
             helpers=SimHelpers(),
             audit_disk=self.disk.mount(),
-            open_bucket=lambda bucket: self.archive if bucket == ARCHIVE else self._objects,
+            open_bucket=lambda bucket: self._objects if bucket == self.config.audit.objects else self.archive,
         )
 
     def start(self) -> None:

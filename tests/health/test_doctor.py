@@ -16,7 +16,6 @@ import pytest
 import trio
 
 from keycluster.cluster.environment import Bucket
-from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.health.catalogue import CHECKS
 from keycluster.node.addresses import split_address
@@ -31,8 +30,8 @@ from keycluster.node.config import (
 )
 from keycluster.node.issuers import fetcher
 from keycluster.node.membership.restoring import restore_region
-from keycluster.node.system.environment import RealClock, RealDisk, real_environment
-from tests.support.health.patient import SEAL_SCRIPT, Patient, patient_region
+from keycluster.node.system.environment import RealDisk, real_environment
+from tests.support.health.patient import SEAL_SCRIPT, Patient, WrongClock, patient_region
 from tests.support.issuer_server import DOCUMENT, issuer_server, response
 from tests.support.node.linked_regions import EAST, NEW_KEY, WEST, backup_of, running_region
 from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
@@ -249,13 +248,6 @@ async def test_address(tmp_path):
         await patient.passes("address")
         await patient.restart("n0", balancing=BalancingConfig(proxies=("127.0.0.1",)))
         await patient.finds("address", "disagree on PROXY")
-
-
-class WrongClock(RealClock):
-    offset_s = 0
-
-    def wall(self):
-        return WallTime(super().wall() + self.offset_s * SECOND)
 
 
 async def test_clocks(tmp_path):

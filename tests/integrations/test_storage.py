@@ -11,7 +11,7 @@ from kmip.pie.exceptions import KmipOperationFailure
 
 from tests.support.integrations.ceph import Ceph
 from tests.support.integrations.recipes import Recipe, workstation
-from tests.support.integrations.servers import server
+from tests.support.integrations.servers import seaweedfs_options, server
 from tests.support.node.hsm.kmip.kmip_cluster import Files
 from tests.support.node.hsm.kmip.pykmip_client import client
 from tests.support.paths import TESTS
@@ -104,14 +104,11 @@ def test_ceph(shell):
 
 
 def test_seaweedfs(shell):
-    ports = {name: free_port() for name in ("master", "volume", "filer", "s3")}
-    scripts = (each.replace("8333", str(ports["s3"])) for each in scripts_of(shell, "SeaweedFS", "seaweedfs"))
+    port = free_port()
+    scripts = (each.replace("8333", str(port)) for each in scripts_of(shell, "SeaweedFS", "seaweedfs"))
     configure, serve, upload, rotate, revoke = scripts
-    options = "".join(f" -{name}.port {port} -{name}.port.grpc {free_port()}" for name, port in ports.items())
-    options += " -s3.port.iceberg 0 -master.telemetry=false -volume.minFreeSpace 10MiB -master.volumeSizeLimitMB 10"
-    options += " -filer.localSocket filer.sock -s3.localSocket s3.sock"
     shell.run(configure)
-    with server(shell, serve.rstrip() + options, "weed", ports["s3"]):
+    with server(shell, serve.rstrip() + seaweedfs_options(port), "weed", port):
         assert shell.run(upload).endswith("\na report\n")
         volumes = list((shell.directory / "seaweedfs-data").glob("reports_*.dat"))
         assert volumes

@@ -85,7 +85,7 @@ OTHERS = {
     },
     "Keycluster's own binary files and directories, which are only read": {
         "--dir", "region restore BACKUP", "hsm log --data", "audit query PLACE", "audit verify PLACE",
-        "audit serve PLACE",
+        "audit serve PLACE", "key take-back BACKUP",
         "audit usage PLACE", "region confirm-restore --trail", "test simulate --before", "backup verify FILE",
     },
     "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {

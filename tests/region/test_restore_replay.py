@@ -46,8 +46,8 @@ GRANTED = {
 }
 WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica", "ReadmitReplica"}
 """Writes that need a linked region. test_replica_commands.py replays a drop."""
-FORGOTTEN_BY_A_RESTORE = {"ReleaseKeyMaterial", "StopArchive", "SetPublicAddress", "DeletePublicAddress"}
-"""None of these is replayed: a restored region begins its own archive, and has no public address."""
+FORGOTTEN_BY_A_RESTORE = {"ReleaseKeyMaterial", "StopArchive", "SetPublicAddress", "DeletePublicAddress", "TakeBackKey"}
+"""None is replayed: a restored region begins its own archive, has no public address, and no record has key material."""
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.node.config import load_config
-from tests.support.node.system.s3_server import CREDENTIALS, moto_server
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client
 from tests.support.region.setup_machine import COMMAND_S_MAX, SetupMachine
 from tests.support.site.page import SHARE, on_screen
 from tests.support.waiting import wait_for
@@ -180,3 +180,17 @@ def test_a_wrong_host_is_corrected_in_the_file(machine: SetupMachine, tmp_path: 
         other.config.write_text(other.config.read_text().replace(wrong, other.host))
         with other.serving():
             assert wrong not in machine.run("status", "--json")
+
+
+def test_a_bucket_that_the_regions_own_key_encrypts_is_refused(machine: SetupMachine, tmp_path: Path) -> None:
+    machine.run(*machine.create)
+    other = SetupMachine(tmp_path / "b")
+    with moto_server("kms") as store, machine.serving():
+        machine.variables |= CREDENTIALS | {"AWS_ENDPOINT_URL_S3": store}
+        other.variables |= CREDENTIALS | {"AWS_ENDPOINT_URL_S3": store}
+        default = {"SSEAlgorithm": "aws:kms", "KMSMasterKeyID": machine.run("key", "create").strip()}
+        rules = {"Rules": [{"ApplyServerSideEncryptionByDefault": default}]}
+        s3_client(store).put_bucket_encryption(Bucket="kms", ServerSideEncryptionConfiguration=rules)
+        assert "own key" in machine.run("backup", "create", "--to", "s3://kms", status=1)
+        assert "last verified backup: none" in machine.run("recovery-key", "status")
+        assert "own key" in other.run(*other.join, "--archive", "s3://kms", given=machine.token(), status=1)

@@ -123,7 +123,7 @@ def test_backups(site: Site) -> None:
 
 
 def test_archive(site: Site) -> None:
-    """A node restarts during an outage of the store, and a second region uses a key whose deletion is scheduled."""
+    """A node restarts during an outage of the store, and a restore to an earlier point takes a later key back."""
     desk, key = site.desk, site.desk.run("keycluster key create").strip()
     with section("backups", "Check the archive") as step:
         assert "restorable from" in step(desk, ARCHIVE="s3://kms")
@@ -155,6 +155,12 @@ def test_archive(site: Site) -> None:
     assert all(text in shown for text in (later, "aws.proxies", "public address", "systemctl enable --now keycluster"))
     assert second.run("keycluster data decrypt --in kept.b64 --endpoints /etc/keycluster/region.json") == "kept\n"
     assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 1
+
+    site.fetch_endpoints(second, "/etc/keycluster")
+    with section("take-back", "Find the key") as step:
+        assert later in step(desk, site.shares)
+    with section("take-back", "Bring it back") as step:
+        step(desk, [*site.shares, ("Type yes: ", "yes")], KEY=later)
 
 
 def test_bucket_credentials(site: Site) -> None:

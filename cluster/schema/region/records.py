@@ -4,8 +4,15 @@ from typing import Annotated
 
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import FIRST, Since
+
+
+class TimelineFork(Record, frozen=True):
+    """The point at which the region left a timeline of its archive."""
+
+    parent: str
+    index: LogIndex  # The last entry that the region is known to share with it.
 
 
 class RegionRecord(Record, frozen=True):
@@ -27,6 +34,7 @@ class RegionRecord(Record, frozen=True):
     resumed_at: Annotated[ClusterTime, Since(4)] = ClusterTime(0)
     """The time at which an operator last confirmed a restore, or a link that was held."""
     has_archive: Annotated[bool, Since(5)] = False  # Whether the archive's row exists. Always false before version 5.
+    fork: Annotated[TimelineFork | None, Since(5)] = None  # The latest one.
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

@@ -24,6 +24,7 @@ from keycluster.cluster.schema.region.archive import (
     load_archive,
     unarchived_keys,
 )
+from keycluster.cluster.schema.region.records import TimelineFork
 from keycluster.cluster.state_machine.keys.material import make_current, put_material
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import KeyId, LogIndex, RunningTime
@@ -54,6 +55,8 @@ def configure_archive(transition: Transition, body: ConfigureArchive) -> None:
     archive = replace(archive, keep_days=body.keep_days)
     if archive == before:
         raise ConflictException(OUTDATED)
+    if before is not None and before.timeline != body.timeline:
+        leave_timeline(transition, after=before.log_needed_above)
     _store(transition, archive)
     _note_in_region(transition, has_archive=True)
 
@@ -86,7 +89,7 @@ def release_key_material(transition: Transition, body: ReleaseKeyMaterial) -> ad
 
 
 def stop_archive(transition: Transition, body: StopArchive) -> admin.StopArchiveResponse:
-    _existing(transition)
+    leave_timeline(transition, after=_existing(transition).log_needed_above)
     transition.state.delete(Table.ARCHIVE, ONLY_ROW)
     _note_in_region(transition, has_archive=False)
     return admin.StopArchiveResponse()
@@ -98,6 +101,14 @@ def discard_chain(transition: Transition, *, needs_timeline: bool = False) -> No
     if archive is not None:
         timeline = "" if needs_timeline else archive.timeline
         _store(transition, replace(archive, timeline=timeline, epoch=transition.index, chain=None))
+
+
+def leave_timeline(transition: Transition, *, after: LogIndex) -> None:
+    """Makes the present timeline, if there is one, the parent of the next."""
+    archive = load_archive(transition.state)
+    if transition.version >= features.TIMELINE_PARENTS.since and archive is not None and archive.timeline:
+        transition.region = replace(transition.region, fork=TimelineFork(archive.timeline, after))
+        store(transition.state, Table.REGION, ONLY_ROW, transition.region)
 
 
 def releasable_keys(state: StateReader, *, limit: int) -> list[tuple[LogIndex, KeyId]]:

@@ -39,9 +39,9 @@ from keycluster.cluster.schema.region.members import (
 from keycluster.cluster.schema.region.rotation import Renewal, WrapRecord, change_rotation, load_generations, wrap_row
 from keycluster.cluster.state_machine.audit.spools import note_removal
 from keycluster.cluster.state_machine.multi_region.links import hold_links
-from keycluster.cluster.state_machine.region.archive import discard_chain
+from keycluster.cluster.state_machine.region.archive import discard_chain, leave_timeline
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Handlers, Transition, check_field
-from keycluster.cluster.types import SECOND, ClusterTime, NodeId
+from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
@@ -179,6 +179,7 @@ def recover_region(transition: Transition, body: RecoverRegion) -> None:
             _remove(state, member)
     _put_member(state, replace(survivor, wanted=MemberRole.VOTER, state=MemberState.ACTIVE))
     hold_links(state)
+    leave_timeline(transition, after=LogIndex(transition.index - 1))
     discard_chain(transition, needs_timeline=True)  # The archive may have other entries at the survivor's next indexes.
 
 

@@ -24,6 +24,7 @@ from keycluster.cluster.state_machine.audit.spools import note_confirmed_restore
 from keycluster.cluster.state_machine.iam.issuers import drop_discovered_keys
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.links import hold_links
+from keycluster.cluster.state_machine.region.archive import leave_timeline
 from keycluster.cluster.state_machine.region.clock import held_for_a_day, held_until_confirmed
 from keycluster.cluster.state_machine.region.founding import check_first, store_first
 from keycluster.cluster.state_machine.transition import Handlers, Transition
@@ -59,6 +60,7 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
     check_first(body.member, body.access_key)
     state = transition.state
     _end_all_sessions(transition)
+    leave_timeline(transition, after=body.after)
     for table in OLD_REGIONS:
         delete_rows(state, table)
     _disconnect_key_stores(state)

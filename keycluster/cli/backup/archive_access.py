@@ -8,13 +8,14 @@ from typing import Final
 
 import trio
 
-from keycluster.cli.backup.destinations import SUFFIX
+from keycluster.cli.backup.destinations import SUFFIX, ObjectsUnusable
 from keycluster.cli.common.output import CommandFailed, reason, when
 from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, CREDENTIALS_HINT
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed, ObjectStoreUnfit
 from keycluster.cluster.store.errors import DiskFull, StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.names import SUFFIXES
 from keycluster.node.archive.plan import BeforeOldestSnapshot
 from keycluster.node.archive.timeline import Timeline, find_timelines
 from keycluster.node.archive.times import AmbiguousTime
@@ -25,7 +26,7 @@ DENIED: Final = ("AccessDenied", "403 Forbidden")
 SPACE_HINT: Final = "set TMPDIR to a directory with free space for five times the region's state"
 
 
-def timelines_at(place: Path | Bucket, environment: Environment) -> list[Timeline]:
+def timelines_at(place: Path | Bucket, environment: Environment, *, with_hidden: bool = False) -> list[Timeline]:
     """Returns the timelines at a place, or none if it is no archive. Raises CommandFailed."""
     if isinstance(place, Path):
         if not place.is_dir():
@@ -34,9 +35,9 @@ def timelines_at(place: Path | Bucket, environment: Environment) -> list[Timelin
     elif place.prefix.endswith(SUFFIX):
         return []
     try:
-        found = trio.run(find_timelines, open_archive(place, environment))
+        found = trio.run(_find, place, environment, with_hidden)
         if not found and isinstance(place, Bucket):
-            found = trio.run(find_timelines, open_archive(place.below(ARCHIVE_PREFIX), environment))
+            found = trio.run(_find, place.below(ARCHIVE_PREFIX), environment, with_hidden)
     except ObjectStoreUnfit as error:
         raise CommandFailed(str(error), hint=CREDENTIALS_HINT) from None
     except ObjectStoreFailed as error:
@@ -46,18 +47,28 @@ def timelines_at(place: Path | Bucket, environment: Environment) -> list[Timelin
     return found
 
 
+async def _find(place: Path | Bucket, environment: Environment, with_hidden: bool) -> list[Timeline]:
+    store = open_archive(place, environment)
+    if with_hidden and isinstance(place, Bucket):
+        from keycluster.node.system.bucket_versions import FirstVersions
+
+        store = FirstVersions(place)
+        await store.load(SUFFIXES)
+    return await find_timelines(store)
+
+
 @contextmanager
-def reading(timeline: Timeline) -> Iterator[None]:
-    """Converts the errors of reading and replaying a timeline to CommandFailed."""
+def reading(timeline: Timeline | Path | Bucket) -> Iterator[None]:
+    """Converts the errors of reading and replaying a timeline, or of opening a backup, to CommandFailed."""
     try:
         yield
     except BeforeOldestSnapshot as refusal:
-        raise CommandFailed(f"{timeline}: {refusal}, and is from {when(refusal.time / SECOND)}") from None
+        raise ObjectsUnusable(f"{timeline}: {refusal}, and is from {when(refusal.time / SECOND)}") from None
     except AmbiguousTime as refusal:
         choices = " or ".join(f"--until {one.index} ({when(one.time / SECOND)})" for one in refusal.passages)
         raise CommandFailed(f"{timeline}: {refusal}", hint=f"give a log index instead, such as {choices}") from None
     except (BackupRefused, RestoreFailed) as refusal:
-        raise CommandFailed(f"{timeline}: {refusal}") from None
+        raise ObjectsUnusable(f"{timeline}: {refusal}") from None
     except ObjectStoreFailed as error:
         raise CommandFailed(f"{timeline} can't be read: {error}") from None
     except StoreError as error:

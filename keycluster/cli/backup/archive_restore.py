@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from keycluster.cli.backup.archive_access import reading
+from keycluster.cli.backup.destinations import ObjectsUnusable
 from keycluster.cli.common.output import CommandFailed, printable, when
 from keycluster.cli.common.progress import file_progress
 from keycluster.cluster.environment import Environment
@@ -71,7 +72,7 @@ class ArchiveRestore:
         yield backup
 
     def _stopped_short(self, point: str, obstacle: str) -> CommandFailed:
-        return CommandFailed(
+        return ObjectsUnusable(
             f"{self._timeline}: the last point that can be restored is {point}: {obstacle}",
             hint="add --partial to restore that point, and lose all later writes",
         )
@@ -123,7 +124,9 @@ class ArchiveRestore:
         if doubt is not None:
             loss += f". There may be more, because the archive's end can't be read: {doubt}"
         if not self._options.lose_later_keys:
-            raise CommandFailed(loss, hint="add --lose-later-keys to accept that; the archive keeps the material")
+            raise CommandFailed(
+                loss, hint="add --lose-later-keys to accept that; `keycluster key take-back` can fetch them later"
+            )
         warn(loss)
 
 

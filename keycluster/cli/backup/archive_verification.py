@@ -10,6 +10,7 @@ import trio
 
 from keycluster.cli.backup.archive_access import reading, scratch_directory
 from keycluster.cli.backup.archive_restore import authenticated, counting, planned, point_of, replayed
+from keycluster.cli.backup.destinations import ObjectsUnusable
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 from keycluster.cluster.environment import Environment
@@ -20,6 +21,7 @@ from keycluster.node.archive.replay import Replay
 from keycluster.node.archive.timeline import Timeline
 from keycluster.node.archive.verification import TimelineReport, verify_timeline
 from keycluster.node.backup.format import BackupRefused
+from keycluster.node.backup.own_keys import cycle_text, find_key
 
 
 def verify_archive(
@@ -42,10 +44,14 @@ def verify_archive(
         lines += [*_lines(timeline, report), *([] if rehearsal is None else [rehearsal[1]])]
         if not options.open:
             lines.append("  not checked: whether its content decrypts and replays (add --decrypt)")
+            lines += (
+                f"  not checked: whether the store's encryption key {key} is the region's own"
+                for key in sorted(report.encryption_keys)
+            )
         problems += len(report.problems)
     output.result({"Timelines": results}, lines=list(map(printable, lines)))
     if problems:
-        raise CommandFailed(f"the archive has {problems:,} problem{'s' * (problems != 1)}")
+        raise ObjectsUnusable(f"the archive has {problems:,} problem{'s' * (problems != 1)}")
 
 
 def _checked(timeline: Timeline, environment: Environment) -> TimelineReport:
@@ -73,6 +79,8 @@ def _rehearsed(
                     raise BackupRefused(f"it stops at {point_of(replay)}: {obstacle}")  # noqa: TRY301
                 if replay.mismatch is not None:
                     report.problems.append(f"a restore needs --trust-log: {replay.mismatch_text}")
+                own = (key for key in sorted(report.encryption_keys) if find_key(replay.view, key))
+                report.problems += [cycle_text("it", key) for key in own]
                 keys = rehearse(replay, folder / "node", environment)
                 line = f"  rehearsed: these shares restore {point_of(replay)}, with {keys:,} key{'s' * (keys != 1)}"
                 return {"AppliedIndex": replay.index, "Keys": keys}, line
@@ -82,8 +90,12 @@ def _rehearsed(
 
 
 def _result(timeline: Timeline, report: TimelineReport) -> dict[str, Any]:
+    fork = None if report.newest is None else report.newest.fork
     return {
         "Timeline": str(timeline),
+        "Parent": fork and fork.parent,
+        "ForkIndex": fork and fork.index,
+        "EncryptionKeys": sorted(report.encryption_keys),
         "Region": report.newest and report.newest.region,
         "RegionId": report.newest and report.newest.region_id,
         "Restorable": [
@@ -106,5 +118,7 @@ def _lines(timeline: Timeline, report: TimelineReport) -> list[str]:
         f"(index {one.last}), with recovery key {one.recovery_key}"
         for one in report.ranges
     ]
+    if report.newest is not None and (fork := report.newest.fork) is not None:
+        ranges.insert(0, f"  forked from timeline {fork.parent} after index {fork.index}")
     state = "has problems" if report.problems else "is whole"
     return [f"timeline {timeline} {state}", *ranges, *(f"  problem: {problem}" for problem in report.problems)]

@@ -5,11 +5,19 @@ import hashlib
 import sys
 from collections.abc import Mapping
 from copy import copy
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.backup.sources import BUCKET_SCHEME, add_archive_options, parse_source, read_backup
+from keycluster.cli.backup.sources import (
+    BUCKET_SCHEME,
+    add_archive_options,
+    add_versions_option,
+    parse_source,
+    read_backup,
+)
 from keycluster.cli.common.arguments import duration_seconds, positive, real_number
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
@@ -134,6 +142,7 @@ def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]")
         action="store_true",
         help="report the backup to the region, for `status` and alerts; needed only if it was written to a pipe",
     )
+    add_versions_option(verify)
     add_asking_options(verify)
     add_bucket_options(create)
     add_bucket_options(verify)
@@ -191,7 +200,7 @@ def _keep(options: argparse.Namespace, output: Output) -> None:
 
     region = read_region(endpoints_file(options), options.region).region
     keep_backups(
-        open_place(options.to, output),
+        open_place(options.to, output, partial(_is_own_key, options)),
         region,
         make,
         keep=options.keep,
@@ -200,6 +209,10 @@ def _keep(options: argparse.Namespace, output: Output) -> None:
         origin=origin,
         record=lambda head: _record_or_warn(head, options),
     )
+
+
+def _is_own_key(options: argparse.Namespace, key: str) -> bool:
+    return bool(with_client(options, lambda client: client.find_keys(references=[key], timeout=options.timeout)).keys)
 
 
 async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, output: Output) -> None:
@@ -273,15 +286,21 @@ def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
 def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
     if options.open:
         _protect_secrets()
-    from keycluster.cli.backup.destinations import local_copy
+    from keycluster.cli.backup.destinations import BucketDestination, local_copy
+    from keycluster.cli.backup.hidden_versions import pointing_to_hidden_versions
 
-    if _verify_archive(parse_source(name), options, output):
-        return
-    with local_copy(parse_source(name), output) as path:
-        file = read_backup(path, name)
-        if options.open:
-            _open_all(file, name, options)
+    place = parse_source(name)
+    with pointing_to_hidden_versions(place, options):
+        if _verify_archive(place, options, output):
+            return
+        with local_copy(place, output) as path:
+            file = read_backup(path, name)
+            if options.open:
+                _open_all(file, name, options)
     if options.record:
+        if not isinstance(place, Path):
+            bucket = BucketDestination(replace(place, prefix=""), is_own_key=partial(_is_own_key, options))
+            bucket.check_encryption(place.prefix)
         _record(file.head, options)
     proven = "whole, authentic, and opens with these shares" if options.open else "whole"
     _report(file.head, name, output, f"{name} is {proven}: a backup of region {file.head.region}")
@@ -298,7 +317,7 @@ def _verify_archive(place: "Path | Bucket", options: argparse.Namespace, output:
     from keycluster.node.system.environment import real_environment
 
     environment = real_environment()
-    if timelines := timelines_at(place, environment):
+    if timelines := timelines_at(place, environment, with_hidden=options.hidden_versions):
         verify_archive(timelines, options, output, environment)
     elif isinstance(place, Path):
         raise CommandFailed(f"{place} is a directory without an archive")

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
 from keycluster.cli.common.progress import byte_progress
 from keycluster.node.backup.format import START_BYTES_MAX, BackupHead, BackupOrigin, BackupRefused, head_at_start
+from keycluster.node.backup.own_keys import cycle_text
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Bucket
@@ -27,13 +28,19 @@ TRY_AGAIN: Final = timedelta(minutes=10)
 """The retry delay after a failure, unless the backup interval is shorter."""
 VERSIONS_REMAIN: Final = (
     "the bucket keeps versions, so removed backups remain as old versions, with keys that were deleted since: "
-    "expire them with a lifecycle rule"
+    "a lifecycle rule must expire them, unless one does"
 )
 QUIET: Final = Output(json=True)
 """An `Output` that shows no progress bar."""
 
+IsOwnKey = Callable[[str], bool]
+"""Asks the region whether the KMS key that a store names is one of its own. Raises CommandFailed."""
 Make = Callable[[Path], None]
 """Writes a new backup to the file and verifies it. Raises CommandFailed or OSError."""
+
+
+class ObjectsUnusable(CommandFailed):
+    """Objects are missing or damaged. A versioned bucket may still have the originals."""
 
 
 class Destination(Protocol):
@@ -77,7 +84,7 @@ class DirectoryDestination:
 class BucketDestination:
     """Stores backups in an S3 bucket. Each is staged in the temporary directory."""
 
-    def __init__(self, bucket: "Bucket", output: Output = QUIET) -> None:
+    def __init__(self, bucket: "Bucket", output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> None:
         """Raises CommandFailed if obstore isn't installed, or the bucket is unusable."""
         from keycluster.cluster.environment import ObjectStoreUnfit
         from keycluster.node.system.environment import open_bucket
@@ -88,6 +95,7 @@ class BucketDestination:
             raise CommandFailed(str(error)) from None
         self._bucket = bucket
         self._output = output
+        self._is_own_key = is_own_key
         self.keeps_versions = False
 
     def __str__(self) -> str:
@@ -103,6 +111,24 @@ class BucketDestination:
             size = path.stat().st_size
             with byte_progress("uploading", size, self._output) as show:
                 self.keeps_versions = self._ask(self._files.upload, name, path, size, show)
+        try:
+            self.check_encryption(name)
+        except CommandFailed:
+            with suppress(CommandFailed):  # It would postpone the next backup, and count for --keep.
+                self.remove(name)
+            raise
+
+    def check_encryption(self, name: str) -> None:
+        """Raises CommandFailed if the store has encrypted a backup with one of the region's own keys."""
+        try:
+            key = self._ask(self._files.encryption_key, name)
+            is_own = key is not None and self._is_own_key(key)
+        except CommandFailed as failure:  # The credentials may be write-only, or the nodes of an older release.
+            unchecked = "whether the store encrypts the backup with one of this region's keys"
+            print(f"warning: not checked: {unchecked} ({printable(failure.message)})", file=sys.stderr)
+            return
+        if is_own:
+            raise CommandFailed(cycle_text(self, key))
 
     def read_start(self, name: str, length: int) -> bytes:
         return bytes(self._ask(self._files.read_range, name, 0, length))
@@ -130,8 +156,8 @@ class BucketDestination:
             raise CommandFailed(f"{self._bucket}: {failure}") from None
 
 
-def open_place(place: "Path | Bucket", output: Output = QUIET) -> Destination:
-    return DirectoryDestination(place) if isinstance(place, Path) else BucketDestination(place, output)
+def open_place(place: "Path | Bucket", output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> Destination:
+    return DirectoryDestination(place) if isinstance(place, Path) else BucketDestination(place, output, is_own_key)
 
 
 @contextmanager
@@ -153,7 +179,7 @@ def local_copy(backup: "Path | Bucket", output: Output) -> Iterator[Path]:
         if not is_there:
             below = [other for other in BucketDestination(backup).names() if other.endswith(SUFFIX)]
             found = f"the last backup below that prefix is {backup}/{max(below)}" if below else None
-            raise CommandFailed(f"{backup}: there is no such object", hint=found)
+            raise ObjectsUnusable(f"{backup}: there is no such object", hint=found)
         yield path
 
 

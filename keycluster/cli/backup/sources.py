@@ -48,6 +48,15 @@ def add_archive_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--trust-log", action="store_true", help="restore the log's writes even if the last state digests don't match"
     )
+    add_versions_option(group)
+
+
+def add_versions_option(parser: "argparse._ActionsContainer") -> None:
+    parser.add_argument(
+        "--hidden-versions",
+        action="store_true",
+        help="in a versioned bucket, read each archived object as it was written, even if deleted or overwritten",
+    )
 
 
 def _until(text: str) -> "Until":
@@ -93,20 +102,41 @@ def open_source(
 
     `options` has those of `add_archive_options`. With `region`, the source must be that region's.
     """
+    from keycluster.cli.backup.hidden_versions import pointing_to_hidden_versions
+
+    with pointing_to_hidden_versions(place, options):
+        yield from _open(place, options, output, region, environment)
+
+
+def _open(
+    place: "Path | Bucket", options: argparse.Namespace, output: Output, region: str | None, environment: "Environment"
+) -> Iterator[Source]:
     from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
     from keycluster.cli.backup.archive_restore import ArchiveRestore
-    from keycluster.cli.backup.destinations import local_copy
+    from keycluster.cli.backup.destinations import ObjectsUnusable
 
-    if timelines := timelines_at(place, environment):
+    if timelines := timelines_at(place, environment, with_hidden=options.hidden_versions):
         with scratch_directory() as folder:
             archive = ArchiveRestore(timelines, options, region=region, folder=folder, environment=environment)
             head = archive.plan.snapshot.head
             yield Source(_checked_region(head, region), head.recovery_key, archive.opened)
     elif options.until is not None or options.partial or options.lose_later_keys or options.trust_log:
-        raise CommandFailed(
+        raise ObjectsUnusable(
             f"{place} is no archive: --until, --lose-later-keys, --partial and --trust-log need one", status=2
         )
-    elif isinstance(place, Path) and place.is_dir():
+    else:
+        with open_state(place, output, region=region, environment=environment) as source:
+            yield source
+
+
+@contextmanager
+def open_state(
+    place: "Path | Bucket", output: Output, *, region: str | None, environment: "Environment"
+) -> Iterator[Source]:
+    """Like `open_source`, for a place that is no archive."""
+    from keycluster.cli.backup.destinations import local_copy
+
+    if isinstance(place, Path) and place.is_dir():
         yield _data_directory(place, region, environment)
     else:
         with local_copy(place, output) as path:

@@ -69,7 +69,9 @@ def backup_lines(status: "NodeStatusResponse") -> list[str]:
 
 def _archive_lines(status: "NodeStatusResponse", archive: "ArchiveStatus") -> list[str]:
     lines = [f"archive: {printable(archive.place)} ({'strict' if archive.strict else 'not strict'})"]
-    if archive.archived_index is None or archive.archived_at is None or archive.last_snapshot is None:
+    if archive.own_key is not None:
+        lines.append("archived up to: nothing that could be read without this region")
+    elif archive.archived_index is None or archive.archived_at is None or archive.last_snapshot is None:
         lines.append("archived up to: nothing, until the first snapshot is complete")
     else:
         lag = "unknown on this node" if archive.lag_seconds is None else duration(archive.lag_seconds)

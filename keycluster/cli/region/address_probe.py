@@ -5,15 +5,11 @@ if nothing on the way has altered the request. The requests take turns at the na
 every node has responded to one.
 """
 
-import hashlib
-import hmac
 import re
 import socket
 import ssl
-import time
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import reduce
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from typing import Final
@@ -23,6 +19,7 @@ import anyio
 import anyio.to_thread
 
 from keycluster import Endpoints
+from keycluster.cluster.dialling.signing import signed_headers
 from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.schema.region.public_address import host_and_port
 from keycluster.cluster.wire.nodes import NODE_HEADER, PROBE_USER_AGENT, PublicAddress
@@ -101,7 +98,7 @@ def _request(address: PublicAddress, region: Endpoints, now: float, number: int)
             if url.scheme == "https":
                 connection.sock = _trust(address, region).wrap_socket(connection.sock, server_hostname=host)
                 expiry = ssl.cert_time_to_seconds(str((connection.sock.getpeercert() or {})["notAfter"]))
-            connection.request("POST", "/", BODY, _signed_headers(url.netloc, region, now))
+            connection.request("POST", "/", BODY, _signed_headers(address.url, region, now))
             response = connection.getresponse()
             failure = _failure(response.status, response.read(RESPONSE_BYTES_MAX))
             return _Outcome(failure, response.getheader(NODE_HEADER), expiry)
@@ -144,21 +141,10 @@ def _failure(status: int, body: bytes) -> str | None:
     return _CAUSES.get(code) or f"HTTP status {status}, {code or 'and not from the AWS API of a node'}"
 
 
-def _signed_headers(host: str, region: Endpoints, now: float) -> dict[str, str]:
-    """Signs the request with AWS Signature Version 4."""
-    date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
-    headers = {"content-type": "application/x-www-form-urlencoded", "host": host, "x-amz-date": date}
-    names, scope = ";".join(headers), (date[:8], region.region, "sts", "aws4_request")
-    lines = ["POST", "/", "", *(f"{name}:{value}" for name, value in headers.items()), "", names, _hash(BODY)]
-    text = "\n".join(["AWS4-HMAC-SHA256", date, "/".join(scope), _hash("\n".join(lines).encode())])
-    secret = f"AWS4{region.credentials.secret_access_key}".encode()
-    signature = reduce(lambda key, part: hmac.digest(key, part.encode(), "sha256"), (*scope, text), secret).hex()
-    credential = "/".join((region.credentials.access_key_id, *scope))
-    return headers | {
-        "authorization": f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={names}, Signature={signature}",
-        "user-agent": PROBE_USER_AGENT,
-    }
-
-
-def _hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()
+def _signed_headers(url: str, region: Endpoints, now: float) -> dict[str, str]:
+    access_key = region.credentials.access_key_id, region.credentials.secret_access_key
+    headers = {"content-type": "application/x-www-form-urlencoded"}
+    headers = signed_headers(
+        "POST", url, headers, BODY, service="sts", region=region.region, access_key=access_key, now=now
+    )
+    return headers | {"user-agent": PROBE_USER_AGENT}

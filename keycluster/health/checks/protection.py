@@ -53,6 +53,13 @@ def backup_findings(status: NodeStatusResponse) -> Iterator[Finding]:
     if state.recovery_key is None:
         problem = "no recovery key, so the region can't be backed up or restored"
         yield Finding(Severity.CRITICAL, problem, "Create one, and hand out its shares.", cli("recovery-key", "create"))
+    elif state.archive is not None and state.archive.own_key is not None:
+        problem = (
+            f"the store encrypts the archive with this region's own key {state.archive.own_key}, so it couldn't be "
+            "read after the region's loss"
+        )
+        remedy = "Turn off the bucket's default encryption, or use another store. Back up elsewhere meanwhile."
+        yield Finding(Severity.CRITICAL, problem, remedy, create)
     elif state.archive is not None and state.is_archived:
         if (age := age_s(status, None if state.exposure is None else state.exposure.oldest) or 0) > UNARCHIVED_S_MAX:
             problem = f"key material has waited {duration(age)} for the archive, and a disaster would lose it"

@@ -52,6 +52,11 @@ class SimObjectStore:
         self.outage: Outage | None = None
         """The current outage, which can be set at any time. It affects the requests that arrive while it is set."""
         self.objects: dict[str, StoredObject] = {}
+        self.rotten: set[str] = set()
+        """The objects whose checksums are wrong. As in MinIO, reading one looks like an outage."""
+        self.default_key: str | None = None
+        """The KMS key that encrypts new objects."""
+        self._encrypted: dict[str, str | None] = {}
         self.suffered: Counter[Outage] = Counter()
         """The number of requests affected by each kind of outage."""
         self._random = random.Random(seed)
@@ -102,10 +107,15 @@ class SimObjectStore:
 
     async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
         await self._request()
+        if name in self.rotten:
+            raise ObjectStoreFailed("SlowDownRead")
         found = self.objects.get(name)
         if found is not None and len(found.content) > bytes_max:
             raise ObjectTooLarge(name)
         return found
+
+    async def encryption_key(self, name: str) -> str | None:
+        return self._encrypted.get(name)
 
     async def remove(self, name: str) -> None:
         await self._request()
@@ -128,3 +138,4 @@ class SimObjectStore:
         created = StoredObject(content, dict(metadata))
         if self.objects.setdefault(name, created) != created:
             raise ObjectTaken(name)
+        self._encrypted.setdefault(name, self.default_key)

@@ -1,5 +1,7 @@
 """Names, listings, and the path through segments that competing nodes have written."""
 
+from itertools import repeat
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,6 +11,7 @@ from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSn
 from keycluster.node.archive import names, timeline
 from keycluster.node.archive.directory import DirectoryArchive
 from keycluster.node.archive.timeline import Timeline, find_timelines, follow
+from keycluster.node.system.bucket import first_names
 from keycluster.node.system.environment import RealDisk
 
 PREFIX = names.timeline_prefix("us-east-1", "a" * 32, "20270115T080000Z-" + "b" * 16)
@@ -87,3 +90,17 @@ async def test_a_directory_never_fills_its_disk(tmp_path):
     await store.create("fits.kcpart", bytes(50))
     with pytest.raises(ObjectStoreFailed, match="nearly full"):
         await store.create("more.kcpart", bytes(51))
+
+
+@pytest.mark.parametrize(
+    "pages",
+    [["bcd", "e"], ["ab", "cd", "ef"], ["cd", "dd", "ef"], ["gfe", "dc"]],
+    ids=["repeats the start", "ignores the start", "repeats names", "unsorted"],
+)
+def test_listings_are_distrusted(pages):
+    assert first_names(pages, "", after="b", count=3) == ["c", "d", "e"]
+
+
+def test_a_listing_that_goes_in_circles_fails():
+    with pytest.raises(ObjectStoreFailed, match="without end"):
+        first_names(repeat("cd"), "", after="b", count=3)

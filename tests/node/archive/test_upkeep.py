@@ -226,3 +226,51 @@ def test_verification_reports_missing_objects(monkeypatch, lost):
         scene.region.checks.failures.clear()  # The leader may have noticed too.
 
     play(body, shape=ALONE)
+
+
+def test_an_object_that_only_returns_errors_is_named_and_replaced():
+    async def body(scene):
+        await scene.caught_up()
+        await scene.caught_up()
+        scene.store.rotten.add(name := scene.names("changes")[-1])
+        assert f"{relative(name)}: it is damaged" in (await scene.verified()).problems[0]
+        await scene.restart(*scene.region.up())
+        await soon(lambda: len(scene.names("snapshots")) == 2)
+        expect_error(scene, "begins again")
+        await scene.assert_restores_exactly()
+
+    play(body, shape=ALONE)
+
+
+def test_a_store_that_returns_no_object_is_not_called_damaged_and_still_gets_snapshots():
+    async def body(scene):
+        await scene.caught_up()
+        scene.store.rotten, before = scene.store.objects.keys(), scene.archive
+        with pytest.raises(ObjectStoreFailed, match="SlowDownRead, at snapshots/"):
+            await scene.verified()
+        await scene.restart(*scene.region.up())
+        await scene.let_days_pass(1)
+        await soon(lambda: scene.archive.chain.snapshot != before.chain.snapshot)
+        assert scene.archive.epoch == before.epoch
+
+    play(body, shape=ALONE)
+
+
+def test_nothing_that_the_regions_own_key_encrypts_counts_as_backed_up():
+    """Once the bucket is corrected, a new snapshot makes the encrypted objects unnecessary."""
+
+    async def body(scene):
+        async def backups_with(key):
+            scene.store.default_key = key
+            await scene.material_in_use(await scene.caught_up())
+            await trio.sleep(20)
+            return (await scene.client.node_status()).backups
+
+        await scene.client.create_alias(alias_name="alias/store", target_key_id=(own := await scene.create_key()))
+        assert (await backups_with(f"arn:aws:kms:eu-north-9:123456789012:key/{own}")).is_archived
+        backups = await backups_with("alias/store")
+        assert (backups.is_archived, backups.archive.own_key, backups.exposure.keys) == (False, "alias/store", 3)
+        backups = await backups_with(None)
+        assert (backups.is_archived, backups.exposure.keys, len(scene.names("snapshots"))) == (True, 0, 2)
+
+    play(body, shape=ALONE, strict=True)

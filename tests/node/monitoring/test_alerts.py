@@ -23,6 +23,7 @@ CASES = [
     ({"archive_restorable": 1, "recovery_key": 1, "backup_verified": 0}, None),
     ({"archive_restorable": 1, "backup_age_seconds": 37 * HOUR_S, "archive_snapshot_age_seconds": 25 * HOUR_S}, None),
     ({"archive_restorable": 1, "archive_snapshot_age_seconds": 37 * HOUR_S}, "KeyclusterArchiveSnapshotOverdue"),
+    ({"archive_needs_own_key": 1}, "KeyclusterArchiveNeedsOwnKey"),
     ({"archive_restorable": 0}, "KeyclusterArchiveSnapshotOverdue"),
     ({"archive_lag_seconds": (0, 0, 90)}, "KeyclusterArchiveLagging"),
     ({"archive_failing": (0, 0, 1)}, "KeyclusterArchiveFailing"),

@@ -15,16 +15,25 @@ import trio
 
 from keycluster.cli import main as cli_main
 from keycluster.cli.region import node_reports
+from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.node import self_test
 from keycluster.node.config import load_config, write_config
 from keycluster.node.consensus import disk_space
 from keycluster.node.membership import version_raiser
+from keycluster.node.system.environment import RealClock
 from tests.support.node.key_stores.registering import write_endpoints
 from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
 from tests.support.ports import free_port
 
 SEAL_SCRIPT = f"#!/bin/sh\necho {'0123456789abcdef' * 2}\n"
+
+
+class WrongClock(RealClock):
+    offset_s = 0
+
+    def wall(self):
+        return WallTime(super().wall() + self.offset_s * SECOND)
 
 
 class Patient:
@@ -109,10 +118,10 @@ async def _impatient() -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def patient_region(
-    folder: Path, *, azs: str = "a", adjust=lambda config: config, environments=None
+    folder: Path, *, azs: str = "a", adjust=lambda config: config, environments=None, name="us-east-1"
 ) -> AsyncIterator[Patient]:
     """Yields a region of the newest version with a voter for each letter of `azs`, named n0, n1, …"""
-    async with region_in_process(folder) as region, _impatient():
+    async with region_in_process(folder, name) as region, _impatient():
         region.has_config_files, region.environments = True, environments or {}
         region.adjust = lambda config: adjust(on_own_host(config))
         await region.found("n0", az=azs[0])

@@ -67,7 +67,7 @@ class Ceph:
 
     @contextmanager
     def running(self):
-        """Starts the cluster, and gives the AWS CLI the profile `ceph`."""
+        """Starts the cluster, and gives the AWS CLI the profile `ceph`. Yields the gateway's URL."""
         with ExitStack() as stack:
 
             def start(command, port):
@@ -86,4 +86,4 @@ class Ceph:
             settings = {**PROFILE, "endpoint_url": f"http://127.0.0.1:{self._gateway_port}"}
             lines = "".join(f"{name} = {value}\n" for name, value in settings.items())
             self._shell.save({"home/.aws/config": f"[profile ceph]\n{lines}"})
-            yield
+            yield settings["endpoint_url"]

@@ -3,6 +3,7 @@
 import socket
 from contextlib import contextmanager
 
+from tests.support.ports import free_port
 from tests.support.waiting import wait_for
 
 
@@ -19,3 +20,11 @@ def server(shell, script, name, port):
     with log.open("w") as output, shell.start(script, output) as process:
         wait_for(listens, explain=lambda: log.read_text()[-4000:])
         yield
+
+
+def seaweedfs_options(s3_port):
+    """Returns the options that give `weed server` free ports and small volumes, and keep it from calling home."""
+    ports = {name: free_port() for name in ("master", "volume", "filer")} | {"s3": s3_port}
+    options = "".join(f" -{name}.port {port} -{name}.port.grpc {free_port()}" for name, port in ports.items())
+    options += " -s3.port.iceberg 0 -master.telemetry=false -volume.minFreeSpace 10MiB -master.volumeSizeLimitMB 10"
+    return options + " -filer.localSocket filer.sock -s3.localSocket s3.sock"

@@ -78,6 +78,27 @@ def overwrite_snapshot(site: Site) -> None:
     site.aws(f"s3 cp ca.crt s3://kms/{name}")
 
 
+def rot_segment(site: Site) -> None:
+    """MinIO keeps a small object at the end of its metadata file."""
+    file = max(site["s3"].file("data/kms/archive").rglob("*.kcchanges/xl.meta"))
+    file.write_bytes(file.read_bytes()[:-8] + bytes(8))
+
+
+def encrypt_with_own_key(site: Site) -> None:
+    """MinIO's built-in key gets the name of one of the region's, so the headers are those of a store that asks it."""
+    key = site.desk.run("keycluster key create").strip()
+    site["s3"].run(
+        f"systemctl set-environment MINIO_KMS_SECRET_KEY={key}:$(openssl rand -base64 32); systemctl restart minio"
+    )
+    site.until_fit()
+    rules = {"Rules": [{"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms", "KMSMasterKeyID": key}}]}
+    site.aws(f"s3api put-bucket-encryption --bucket kms --server-side-encryption-configuration '{json.dumps(rules)}'")
+
+
+def keep_versions(site: Site) -> None:
+    site.aws("s3api put-bucket-versioning --bucket kms --versioning-configuration Status=Enabled")
+
+
 def file_other_shares(site: Site) -> None:
     rehearsal = "keycluster setup --new-region on-prem-1 --az room-a --seal key-file --no-bucket"
     site.shares = typed_shares(site.add("d").run(rehearsal, typed=[("written down: ", "yes")]))
@@ -161,5 +182,11 @@ INFORMED = {
         lambda site: site.aws("s3 rm --recursive s3://kms/archive --exclude '*.kcchanges'"), "backups: .*are missing"
     ),
     "snapshot overwritten": Slip(overwrite_snapshot, "backups: .*are damaged"),
+    "segment rots": Slip(rot_segment, "backups: .*are damaged"),
+    "bucket encrypted with the region's key": Slip(encrypt_with_own_key, "backups: .*own key"),
+    "versioning turned on": Slip(keep_versions),
+    "archive hidden by delete markers": Slip(
+        lambda site: site.aws("s3 rm --recursive s3://kms/archive"), "backups: .*are missing", prepare=keep_versions
+    ),
 }
 SLIPS = BLIND | INFORMED

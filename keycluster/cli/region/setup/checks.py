@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,7 @@ from keycluster.cluster.schema.region.public_address import host_and_port
 from keycluster.node.addresses import split_address
 from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.config import NodeConfig, SealConfig, SealKind
+from keycluster.node.membership.joining import JoinFailed, preview_region
 from keycluster.node.seal_config import CREDENTIALS_VARIABLE, reads_credential
 from keycluster.node.startup.findings import Finding, NextStart, warning
 from keycluster.node.startup.stores import REQUEST_S_MAX
@@ -57,7 +59,13 @@ def check_plan(
         raise CommandFailed(f"{failure.message}; nothing was changed", hint=failure.hint) from None
     with tempfile.TemporaryDirectory() as staging:
         config = _staged(plan, files, Path(staging))
-        start = NextStart(config=config, config_file=config_file, variables=plan.variables, writes_probe=True)
+        start = NextStart(
+            config=config,
+            config_file=config_file,
+            variables=plan.variables,
+            writes_probe=True,
+            is_own_key=partial(_is_own_key, plan, environment),
+        )
         findings += check_with_seals(start)
     if plan.goal is Goal.CREATE and not any(finding.is_error for finding in findings):
         findings += [*_check_name_is_new(plan), *_check_certificate(plan)]
@@ -67,6 +75,15 @@ def check_plan(
     if errors := [finding.text for finding in findings if finding.is_error]:
         raise CommandFailed("; ".join([*errors, "nothing was changed"]))
     return files
+
+
+def _is_own_key(plan: Plan, environment: Environment, key: str) -> bool | None:
+    if plan.token is None:
+        return False if plan.goal is Goal.CREATE else None  # A new region has no keys yet.
+    with suppress(JoinFailed):  # An interrupted join has used the token.
+        preview = trio.run(partial(preview_region, plan.token, node=plan.config.node, key=key, environment=environment))
+        return None if preview is None else preview.has_key
+    return None
 
 
 def _staged(plan: Plan, files: dict[str, bytes], staging: Path) -> NodeConfig:

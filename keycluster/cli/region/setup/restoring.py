@@ -10,7 +10,7 @@ from pathlib import Path
 
 from keycluster.cli.backup.archive_access import scratch_directory
 from keycluster.cli.backup.sources import Source, open_source, parse_source
-from keycluster.cli.common.output import Output
+from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
 from keycluster.cli.common.users import as_editor
 from keycluster.cli.region.setup import buckets
@@ -18,8 +18,13 @@ from keycluster.cli.region.setup.plan import Plan, merged_config
 from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.records import StateReader
+from keycluster.node.backup.own_keys import cycle_text, find_key
 from keycluster.node.config import BUCKET_URL, NodeConfig
 from keycluster.node.membership.shared_settings import FormerSettings
+from keycluster.node.startup.files import check_certificate
+from keycluster.node.startup.findings import NextStart
+from keycluster.node.startup.stores import check_stores
 from keycluster.node.system.variables import FILE_NAME, has_credentials
 
 
@@ -67,6 +72,20 @@ def with_former_settings(plan: Plan, former: FormerSettings, options: argparse.N
     if config.has_bucket and not has_credentials(variables):
         variables = buckets.collect_variables(variables, options, dialogue, region=former.variables)
     return replace(plan, config=config, new_text=text, variables=variables)
+
+
+def store_problems(plan: Plan, config_file: Path, state: StateReader) -> list[str]:
+    """Tests the stores and the certificate. Raises CommandFailed only if a key in `state` would encrypt the archive."""
+
+    def refuse_own(key: str) -> bool:
+        if find_key(state, key) is not None:
+            raise CommandFailed(cycle_text("the new archive", key), hint="or restore with --no-bucket")
+        return False
+
+    start = NextStart(
+        config=plan.config, config_file=config_file, variables=plan.variables, writes_probe=True, is_own_key=refuse_own
+    )
+    return [finding.text for check in (check_stores, check_certificate) for finding in check(start)]
 
 
 def remaining_steps(config: NodeConfig, config_file: Path, endpoints: Path, trail: str | None) -> list[str]:

@@ -45,13 +45,14 @@ from keycluster.cli.region.setup import buckets, service
 from keycluster.cli.region.setup.checks import check_plan
 from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, given_key_files, join_failure, make_plan
 from keycluster.cli.region.setup.questions import Dialogue
-from keycluster.cli.region.setup.restoring import remaining_steps, source_of, with_former_settings
+from keycluster.cli.region.setup.restoring import remaining_steps, source_of, store_problems, with_former_settings
 from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cli.region.setup.service import Users
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
 from keycluster.cluster import features
 from keycluster.cluster.environment import Disk, Environment, bucket_variables
 from keycluster.cluster.schema.commands import CommandBody
+from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import NodeConfig, SealConfig, SealKind, load_config, read_toml
@@ -62,10 +63,7 @@ from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import PENDING_NAME
-from keycluster.node.startup.files import check_certificate
-from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.paths import can_be_made, path_entries
-from keycluster.node.startup.stores import check_stores
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.mounts import record_mounts
 from keycluster.node.system.variables import FILE_NAME, FILE_VARIABLE
@@ -327,13 +325,13 @@ class _Setup:
         with self._users.as_node():
             return load_config(self._path)
 
-    def _adopt_settings(self, plan: Plan, former: FormerSettings) -> list[CommandBody]:
+    def _adopt_settings(self, plan: Plan, state: StateReader) -> list[CommandBody]:
         """Writes the configuration. A store or a certificate that is still missing mustn't hold up the keys."""
+        former = FormerSettings.of(state)
         with self._users.as_operator():
             plan = with_former_settings(plan, former, self._options, self._dialogue)
+        problems = store_problems(plan, self._path, state)
         self._write_settings(plan)
-        start = NextStart(config=plan.config, config_file=self._path, variables=plan.variables, writes_probe=True)
-        problems = (finding.text for check in (check_stores, check_certificate) for finding in check(start))
         for text in (*settings_warnings(former, plan.config), *problems):
             self._dialogue.warn(text)
         if (address := former.public_address) is None:
