@@ -9,6 +9,8 @@
   in the client's own region, if the client has seen that.
 - Only a failed health check marks a region as down. A failed call merely starts one, because its cause may be a short
   timeout, or one replica that is behind.
+- After an outage, a region comes after the others until it has compared keys with them. It would encrypt with material
+  that they have rotated out.
 """
 
 import logging
@@ -28,6 +30,7 @@ from keycluster.client.region import PAUSE_SECONDS_MAX, Region
 from keycluster.client.related_keys import in_region, is_alias, multi_region_id, multi_region_id_in, region_of
 from keycluster.client.renewal import REJECTIONS
 from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION, MAY_BE_LOST
+from keycluster.cluster.wire.nodes import ListNodesRequest, ListNodesResponse
 from keycluster.cluster.wire.operations import Shape
 from keycluster.cluster.wire.sts import GetCallerIdentityRequest, GetCallerIdentityResponse
 
@@ -38,6 +41,8 @@ PATIENCE_SECONDS: Final = 2.0
 """The time for which a call is retried in one region. It covers an election, and the expiry of a dead node's lease."""
 CHECK_SECONDS: Final = 2.0
 PAUSE_SECONDS: Final = 0.1
+BEHIND_SECONDS_MAX: Final = 10.0
+"""The longest pause between the checks of a region that is behind. That can last for days, and each check is audited."""
 REMEMBERED_MAX: Final = 10_000
 """The most aliases, and the most refusals of each region, that a client remembers. The oldest is forgotten first."""
 
@@ -67,6 +72,7 @@ KEY_FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
 """The operations that fail over. Each request field that names a key maps to the response field with its ARN."""
 
 _HEALTH_CHECK: Final = reading("sts:GetCallerIdentity", GetCallerIdentityResponse)  # Needs a lease, but no permission.
+_LIST_NODES: Final = reading("ListNodes", ListNodesResponse)
 _CONTEXT_FIELDS: Final = ("encryption_context", "source_encryption_context", "destination_encryption_context")
 _KEY_ID: Final = re.compile(r"mrk-[0-9a-f]{32}")
 _LOGIN: Final = "login"
@@ -89,6 +95,9 @@ class _RegionState:
     name: str
     region: Region
     is_down: bool = False
+    has_been_away: bool = False
+    """Whether it has failed to respond, and hasn't caught up with the client's other regions since."""
+    is_behind: bool = False
     is_being_checked: bool = False
     refusals: dict[Hashable, str] = field(default_factory=dict)
     """Error codes by the refusal's scope: `_LOGIN`, a key, or the result of `Failover._permission`."""
@@ -157,7 +166,7 @@ class Failover:
         while True:
             allowed, limit = self._allowed(call)  # Another call may have been refused meanwhile.
             usable = [one for one in allowed if one not in useless]
-            untried = sorted((one for one in usable if one not in tried), key=lambda one: one.is_down)
+            untried = sorted((one for one in usable if one not in tried), key=lambda one: (one.is_down, one.is_behind))
             seconds = max(0.0, deadline - anyio.current_time())
             if not untried:
                 if not usable or seconds <= PAUSE_SECONDS_MAX:
@@ -178,6 +187,7 @@ class Failover:
                 lacks_key = state is not self._home and isinstance(error, errors.NotFoundException | _WrongKey)
                 lacks_key |= call.is_lost(error)
                 if is_unavailability(error):
+                    state.has_been_away |= not isinstance(error, errors.KmsError)
                     self._start_check(state)
                 elif not lacks_key:
                     raise
@@ -273,13 +283,15 @@ class Failover:
             state.region.start_soon(partial(self._check_until_available, state))
             state.is_being_checked = True
 
-    @staticmethod
-    async def _check_until_available(state: _RegionState) -> None:
+    async def _check_until_available(self, state: _RegionState) -> None:
+        pause = PAUSE_SECONDS_MAX
         try:
             while True:
                 try:
                     await state.region.call(_HEALTH_CHECK, GetCallerIdentityRequest(), timeout=CHECK_SECONDS)
-                    break
+                    if not state.has_been_away or not await self._is_behind(state):
+                        break
+                    state.is_down, state.is_behind, pause = False, True, min(1.25 * pause, BEHIND_SECONDS_MAX)
                 except errors.ClientClosed:
                     return
                 except errors.KeyclusterError as error:
@@ -287,12 +299,16 @@ class Failover:
                         break
                     if not state.is_down:
                         log.warning("region %s is unavailable: %r", state.name, error)
-                    state.is_down = True
-                await anyio.sleep(PAUSE_SECONDS_MAX)
-            if state.is_down:
+                    state.is_down, state.has_been_away, pause = True, True, PAUSE_SECONDS_MAX
+                await anyio.sleep(pause)
+            if state.is_down or state.is_behind:
                 log.info("region %s is available again", state.name)
         finally:
-            state.is_down = state.is_being_checked = False
+            state.is_down = state.is_behind = state.has_been_away = state.is_being_checked = False
+
+    async def _is_behind(self, state: _RegionState) -> bool:
+        listed = await state.region.call(_LIST_NODES, ListNodesRequest(), timeout=CHECK_SECONDS)
+        return any(other.name in (listed.may_be_behind or ()) for other in self._regions)
 
 
 def _remember(entries: dict[K, V], key: K, value: V) -> None:

@@ -556,6 +556,20 @@ SHARED_SETTINGS: Final = Feature(
     summary="The region stores the settings that its nodes share, so that a restore brings them back.",
     details="tag 174 and table 57 (`cluster/schema/region/settings.py`)",
 )
+ROLLBACK_DETECTION: Final = Feature(
+    since=5,
+    summary="A region that starts behind its own archive waits for a confirmation, like a restored one.",
+    details="a MAC as the last field of a segment's head; tags 176 and 177. Until the confirmation, `apply` rejects an "
+    "older credential with `KeyUnavailableException`",
+    fix="detection of a rollback to old disks",
+)
+FAILBACK: Final = Feature(
+    since=5,
+    summary="A region records whether it has compared keys with each linked region, and can catch up before its "
+    "restore is confirmed.",
+    details="tag 227 and table 97 (`cluster/schema/multi_region/comparisons.py`); the last field of ConfirmRegionLink",
+    fix="retryable errors for material that a returning region has missed",
+)
 TIMELINE_PARENTS: Final = Feature(
     since=5,
     summary="A timeline of the archive records its parent, and the log index of the fork.",

@@ -24,6 +24,7 @@ from keycluster.cluster.wire.admin import NodeCondition, NodeWarning, RequestSer
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.archive.archiver import Archiver
+from keycluster.node.archive.rollback import RollbackGuard
 from keycluster.node.archive.segment_writer import LogSource
 from keycluster.node.audit.seal_changes import record_seal_change
 from keycluster.node.config import NodeConfig
@@ -187,6 +188,18 @@ class Node:
             environment=environment,
         )
 
+    def _rollback_guard(self) -> RollbackGuard | None:
+        if self.archiver is None:
+            return None
+        member = self.member
+        return RollbackGuard(
+            self.archiver.destination,
+            replica=member.replica,
+            consensus=member.consensus,
+            stored=member.stores.log,
+            keyring=member.stores.keyring,
+        )
+
     def _wire_seals(self, monitor: SealMonitor, file: SealedFile, environment: Environment) -> list[ActorSpec]:
         record = partial(record_seal_change, self.request_server.trail, self.member.consensus, self._clock)
         sealed_by = sealing_regions(self.config.seal)
@@ -202,8 +215,13 @@ class Node:
             drain = self.duties.drain
             if self.pool is not None and drain.is_requested:
                 await self.pool.finish()
+            guard = self._rollback_guard()
+            if guard is not None:
+                await guard.look()
             for actor in self._actors():
                 await supervisor.start(actor)
+            if guard is not None:
+                await supervisor.start(ActorSpec("rollback guard", guard.run, OnFailure.STOP_NODE))
             if not drain.is_requested:
                 await self._listen(listeners)
             for actor in self._monitoring(lambda: supervisor.restarts):

@@ -27,7 +27,13 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import RegionRecord, is_confirmed
 from keycluster.cluster.types import ClusterTime
-from keycluster.cluster.wire.errors import AccessDeniedException, ExpiredTokenException, UnrecognizedClientException
+from keycluster.cluster.wire.errors import (
+    NOT_READY,
+    AccessDeniedException,
+    ExpiredTokenException,
+    KeyUnavailableException,
+    UnrecognizedClientException,
+)
 
 
 def is_root_by_default(caller: Caller, key: KeyRecord) -> bool:
@@ -127,11 +133,13 @@ def check_credential(state: StateReader, caller: Caller, now: ClusterTime, versi
 
 
 def check_confirmed(region: RegionRecord, access_key: AccessKeyRecord | None) -> None:
-    """Raises UnrecognizedClientException if the caller is blocked until an operator confirms the region's restore.
+    """Raises KmsError if the caller is blocked until an operator confirms the region's restore.
 
     `access_key` is None if the caller presented an identity token.
     """
     if region.held_before if access_key is None else not is_confirmed(region, access_key):
+        if region.version >= features.ROLLBACK_DETECTION.since:
+            raise KeyUnavailableException(NOT_READY)
         raise UnrecognizedClientException("The security token included in the request is invalid.")
 
 

@@ -48,7 +48,7 @@ from keycluster.cluster.schema.keys import (
     take_back,
 )
 from keycluster.cluster.schema.keys import rotation as key_rotation
-from keycluster.cluster.schema.multi_region import links, replicas, reports
+from keycluster.cluster.schema.multi_region import comparisons, links, replicas, reports
 from keycluster.cluster.schema.region import access_keys as region_access_keys
 from keycluster.cluster.schema.region import (
     archive,
@@ -84,6 +84,7 @@ DECLARATIONS: Final = (
     *replicas.DECLARATIONS,
     *reports.DECLARATIONS,
     *links.DECLARATIONS,
+    *comparisons.DECLARATIONS,
     *users.DECLARATIONS,
     *iam_access_keys.DECLARATIONS,
     *roles.DECLARATIONS,

@@ -105,6 +105,7 @@ class Table(IntEnum):
     OIDC_PROVIDERS = 92  # account 12 ‖ URL
     DELETED_PROVIDERS = 93  # account 12 ‖ URL; the row is empty. The account accepts none of this issuer's tokens.
     LINKS = 96  # the other region's name. Defined in `links.py`, from version 3 on.
+    COMPARISONS = 97  # the other region's name. Defined in `comparisons.py`, from version 5 on.
 
 
 class Record(Struct, frozen=True, array_like=True, gc=False):

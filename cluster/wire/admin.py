@@ -522,6 +522,14 @@ class ReleaseKeyMaterialResponse(Shape, frozen=True, kw_only=True):
     """New keys can be used immediately, and rotations finish within seconds."""
 
 
+class AcknowledgeForkRequest(Shape, frozen=True, kw_only=True):
+    """Says that the operator has dealt with the writes in the archive that the region lacks."""
+
+
+class AcknowledgeForkResponse(Shape, frozen=True, kw_only=True):
+    """The warning has ended."""
+
+
 class StopArchiveRequest(Shape, frozen=True, kw_only=True):
     """Ends the archive. A node that still has the `[archive]` setting starts it again."""
 
@@ -925,6 +933,18 @@ class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
     """The previous response's `next_marker`."""
     include_unlisted: bool | None = None
     """Whether to include keys that don't list the region, although it has reported a related key."""
+    with_settings: bool | None = None
+    """Whether to list all multi-Region keys, related to that region or not, and with their `settings`."""
+
+
+class ReplicaSettings(Shape, frozen=True, kw_only=True):
+    """The parts of a multi-Region key that two regions should have alike, besides its state."""
+
+    aliases: tuple[str, ...]
+    policy_sha256: str
+    """Of the policy without white space, and without this region's name in ARNs."""
+    materials: int
+    current_material_id: str | None = None
 
 
 class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
@@ -943,6 +963,7 @@ class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
     """Whether this region hasn't caught up after a restore. `include_unlisted` then lists all multi-Region keys."""
     problem: str | None = None
     """If the two keys disagree, the cause and the remedy."""
+    settings: ReplicaSettings | None = None
 
 
 class ListRelatedKeysResponse(Shape, frozen=True, kw_only=True):
@@ -1030,6 +1051,8 @@ class ConfirmRegionLinkRequest(Shape, frozen=True, kw_only=True):
     """Confirms that this is the only running copy of the region. The linked region then rejects any other copy."""
 
     peer_region: RegionText
+    before_applications: bool | None = None
+    """Allows it before the restore is confirmed. The lost removals of links and drops of replicas must be repeated."""
 
 
 class ConfirmRegionLinkResponse(Shape, frozen=True, kw_only=True):

@@ -81,7 +81,11 @@ class DryRunOperationException(KmsError):
 
 
 AWAITS_CONFIRMATION = "The region was restored, and accepts no older access key until an operator confirms that."
-"""Ends the refusal of a native login. Clients match it to tell a region that isn't back yet from a revocation."""
+"""Ends release 0.4.0's refusal of a login. Clients match it to tell a region that isn't back yet from a revocation."""
+NOT_READY = (
+    "The region isn't ready for applications: it was restored or rolled back, and accepts no older credentials until "
+    "`keycluster region confirm-restore`. For that, `keycluster access-key recover` creates an access key on a node."
+)
 MAY_BE_LOST = "The region was restored or recovered, and may have lost this key."
 """Ends the native API's NotFoundException for a multi-Region key's id or ARN. Clients match it to fail over."""
 DRY_RUN_SUCCEEDED = "The request would have succeeded, but the DryRun option is set."

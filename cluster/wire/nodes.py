@@ -50,3 +50,5 @@ class ListNodesResponse(Shape, frozen=True, kw_only=True):
     public_address: PublicAddress | None = None
     has_own_certificate: bool | None = None
     """True if the responding node's AWS API presents the operator's certificate, and not one from the region's CA."""
+    may_be_behind: tuple[str, ...] | None = None
+    """The regions, linked for the caller's account, with which this one hasn't compared keys since an outage."""

@@ -49,6 +49,8 @@ from keycluster.cluster.state_machine.audit.journal import receipt_of
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
 from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
 from keycluster.cluster.wire.errors import (
+    NOT_READY,
+    KeyUnavailableException,
     KmsError,
     KMSInternalException,
     ThrottlingException,
@@ -212,9 +214,11 @@ class Dispatch:
         except KmsError as error:
             self._refusals.note("log-in", error)
             raise
-        if credential is None or not credential.record.active:
-            return None
-        return credential if is_confirmed(self._context.region_record, credential.record) else None
+        region = self._context.region_record
+        # An unknown access key may be among the lost writes, so its application must fail over too.
+        if region.held_before and (credential is None or not is_confirmed(region, credential.record)):
+            raise KeyUnavailableException(NOT_READY)
+        return credential if credential is not None and credential.record.active else None
 
     def begin(
         self,
@@ -424,6 +428,8 @@ class Dispatch:
 
     async def _write(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
         route = waiting.route
+        if not route.operation.is_signed and self._context.region_record.held_before:
+            raise KeyUnavailableException(NOT_READY)
         build = partial(self._command, waiting, terms)
         try:
             command = await self._handle(waiting, build)

@@ -10,7 +10,6 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import (
-    AWAITS_CONFIRMATION,
     InvalidSignatureException,
     KeyUnavailableException,
     KmsError,
@@ -85,7 +84,6 @@ class LoginHandshake:
         *,
         find: Callable[[str], Credential | None],
         is_current: bool,
-        is_restored: bool,
         frame_bytes_max: int,
         requests_in_flight_max: int,
     ) -> tuple[Credential, Welcome]:
@@ -93,7 +91,7 @@ class LoginHandshake:
 
         Raises UnrecognizedClientException for an unknown access key and InvalidSignatureException for a wrong proof. If
         `is_current` is False, the applied state may be stale, so both become KeyUnavailableException: another node may
-        know the key. `is_restored` says that a restore awaits its confirmation.
+        know the key.
         """
         if self._hello is None or self._challenge is None:
             raise FrameMalformed("a proof before Hello")
@@ -101,7 +99,7 @@ class LoginHandshake:
         key = session_key(self._random_bytes(32) if credential is None else credential.secret)
         is_right = verify_proof(proof.proof, self._prove(key, Side.CLIENT))
         if credential is None or not is_right:
-            raise self._refusal(is_known=credential is not None, is_current=is_current, is_restored=is_restored)
+            raise self._refusal(is_known=credential is not None, is_current=is_current)
         return credential, Welcome(self._prove(key, Side.SERVER), frame_bytes_max, requests_in_flight_max)
 
     def _prove(self, key: bytes, side: Side) -> bytes:
@@ -112,11 +110,9 @@ class LoginHandshake:
         )
 
     @staticmethod
-    def _refusal(*, is_known: bool, is_current: bool, is_restored: bool) -> KmsError:
+    def _refusal(*, is_known: bool, is_current: bool) -> KmsError:
         if not is_current:
             return KeyUnavailableException(NOT_CURRENT_TEXT)
         if not is_known:
-            return UnrecognizedClientException(
-                f"{NOT_ACTIVE_TEXT} {AWAITS_CONFIRMATION}" if is_restored else NOT_ACTIVE_TEXT
-            )
+            return UnrecognizedClientException(NOT_ACTIVE_TEXT)
         return InvalidSignatureException(WRONG_PROOF_TEXT)

@@ -217,7 +217,6 @@ class _Connection(ConnectionHandler):
                 self._credential, welcome = log_in.conclude(
                     message,
                     is_current=is_current,
-                    is_restored=is_current and bool(self._server.context.region_record.held_before),
                     find=self._server.dispatch.credential,
                     frame_bytes_max=self._limits.frame_bytes_max,
                     requests_in_flight_max=self._limits.connection_requests_max,

@@ -75,12 +75,10 @@ class Archiver:
         self._checker = ChainChecker(environment.helpers)
         self._entropy = entropy = environment.entropy
         store = open_archive(config.objects, environment)
-        self._destination = Destination(
-            store, place=str(config.objects), node=node, consensus=consensus, log=source.log
-        )
+        self.destination = Destination(store, place=str(config.objects), node=node, consensus=consensus, log=source.log)
         self._watcher = TableWatcher(Table.REGION, Table.RECOVERY_KEY)
         self._segments = SegmentWriter(
-            self._destination, source, consensus=consensus, keyring=keyring, entropy=entropy, on_fault=self._check_soon
+            self.destination, source, consensus=consensus, keyring=keyring, entropy=entropy, on_fault=self._check_soon
         )
         producer = BackupProducer(
             region=keyring.region,
@@ -91,7 +89,7 @@ class Archiver:
             disk=environment.disk,
         )
         self._snapshots = SnapshotWriter(
-            self._destination, self._segments, producer=producer, consensus=consensus, entropy=entropy
+            self.destination, self._segments, producer=producer, consensus=consensus, entropy=entropy
         )
         consensus.subscribe(self._watcher)
         consensus.subscribe(self._segments)
@@ -132,7 +130,7 @@ class Archiver:
         segment, because an idle region wouldn't notice a new permission or encryption. It also reads the chain again,
         for up to `REREAD_S_MAX`.
         """
-        if self._destination.is_leader:
+        if self.destination.is_leader:
             await self._segments.flush()
         if self._checked is None:
             self._checked = trio.Event()
@@ -151,7 +149,7 @@ class Archiver:
                 wait_s = await self._step_and_notify()
             except ObjectStoreFailed as error:
                 if self._failure != str(error):
-                    log.warning("can't use the archive", place=self._destination.place, reason=str(error))
+                    log.warning("can't use the archive", place=self.destination.place, reason=str(error))
                 self._failure = str(error)
                 await trio.sleep(backoff.take())
             else:
@@ -176,7 +174,7 @@ class Archiver:
             return LOOK_EVERY_S
         if self._needs_configuration():
             return 0 if await self._configure(None) else RETRY_S
-        archive = self._destination.archive()
+        archive = self.destination.archive()
         if archive is None or load_recovery_key(view) is None:
             return LOOK_EVERY_S
         return await self._keep_chain(archive)
@@ -215,7 +213,7 @@ class Archiver:
         archive = load_archive(self._consensus.view)
         if archive is None or not archive.timeline:
             return True
-        return self._destination.is_leader and not has_settings(archive, self._config)
+        return self.destination.is_leader and not has_settings(archive, self._config)
 
     async def _configure(self, fault: ChainFault | None) -> bool:
         view = self._consensus.view
@@ -223,26 +221,26 @@ class Archiver:
         timeline = "" if archive is None or fault is ChainFault.DIVERGED else archive.timeline
         command = ConfigureArchive(
             epoch=LogIndex(0) if archive is None else archive.epoch,
-            place=self._destination.place,
+            place=self.destination.place,
             is_strict=self._config.strict,
             keep_days=self._config.keep_days,
             timeline=timeline
             or names.new_timeline(self._consensus.cluster_time() or applied_time(view), self._entropy),
             discards_chain=fault is not None,
         )
-        return await self._destination.record(command)
+        return await self.destination.record(command)
 
     async def _check(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
         """Compares the store with the chain, if that is due. The leader prunes only a store that has passed."""
-        now, is_leader = trio.current_time(), self._destination.is_leader
+        now, is_leader = trio.current_time(), self.destination.is_leader
         if now < self._check_at and chain.snapshot.id == self._checked_snapshot:
             return None
-        fault = await self._destination.check_end(archive, chain)
+        fault = await self.destination.check_end(archive, chain)
         if fault is None and is_leader:
-            fault = await self._checker.check(self._destination.timeline(archive), chain)
+            fault = await self._checker.check(self.destination.timeline(archive), chain)
         if fault is None and is_leader and self._rereads:
             with trio.move_on_after(REREAD_S_MAX):
-                fault = await ChainChecker(self._helpers).check(self._destination.timeline(archive), chain)
+                fault = await ChainChecker(self._helpers).check(self.destination.timeline(archive), chain)
         if fault is not None:
             return fault
         await self._check_encryption(archive, chain, self._checker.encryption_keys if is_leader else set())
@@ -256,7 +254,7 @@ class Archiver:
 
     async def _check_encryption(self, archive: ArchiveRecord, chain: ArchiveChain, known: set[str]) -> None:
         """Looks for the region's own keys among the `known` ones, and those that encrypt the chain's newest object."""
-        timeline, view = self._destination.timeline(archive), self._consensus.view
+        timeline, view = self.destination.timeline(archive), self._consensus.view
         if chain.segment is not None and chain.end > chain.snapshot.index:
             newest = [names.segment_name(chain.segment)]
         else:
@@ -269,15 +267,16 @@ class Archiver:
 
     async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
         """Begins a new chain. Another node only reports the fault, because its own view of the store may be wrong."""
-        if not self._destination.is_leader:
+        if not self.destination.is_leader:
             self._failure = fault.value
             return LOOK_EVERY_S
-        current = self._destination.archive()
+        current = self.destination.archive()
         if current is None or current.epoch != archive.epoch or not await self._configure(fault):
             self._failure = fault.value
             return RETRY_S
-        log.error("the archive begins again with a snapshot", place=self._destination.place, reason=fault.value)
-        self._repaired = fault, trio.current_time()
+        log.error("the archive begins again with a snapshot", place=self.destination.place, reason=fault.value)
+        is_in_state = region_version(self._consensus.view) >= features.ROLLBACK_DETECTION.since
+        self._repaired = None if fault is ChainFault.DIVERGED and is_in_state else (fault, trio.current_time())
         # A store that damages every new object must not be filled with snapshots.
         self._snapshot_at = trio.current_time() + self._repair_backoff.take()
         return 0
@@ -289,12 +288,12 @@ class Archiver:
             return
         before = ClusterTime(min(clock.proven_time(region.founded), clock.median) - archive.keep_days * DAY)
         try:
-            removed = await prune(self._destination.store, self._destination.timeline(archive), chain, before=before)
+            removed = await prune(self.destination.store, self.destination.timeline(archive), chain, before=before)
         except ObjectStoreFailed as error:  # The operator may have withheld the permission.
-            log.info("can't prune the archive", place=self._destination.place, reason=str(error))
+            log.info("can't prune the archive", place=self.destination.place, reason=str(error))
         else:
             if removed:
-                log.info("archive pruned", place=self._destination.place, objects=removed)
+                log.info("archive pruned", place=self.destination.place, objects=removed)
 
     async def _snapshot_after(self, wait_s: float, archive: ArchiveRecord, *, begins_chain: bool) -> float:
         """Takes a snapshot once it has been overdue for `wait_s`, without any progress by another node."""
@@ -302,11 +301,11 @@ class Archiver:
         position = archive.epoch, chain and chain.snapshot, begins_chain and chain and chain.end
         if self._overdue is None or self._overdue[0] != position:
             self._overdue = position, now
-        due = max(self._overdue[1] + (wait_s if self._destination.is_leader else STAND_IN_S), self._snapshot_at)
+        due = max(self._overdue[1] + (wait_s if self.destination.is_leader else STAND_IN_S), self._snapshot_at)
         if now < due:
             return min(due - now, 2 * RETRY_S)
         # Copying the state is expensive, so first see whether the store responds.
-        await self._destination.probe(archive)
+        await self.destination.probe(archive)
         self._failure = None
         try:
             if await self._snapshots.take(archive, begins_chain=begins_chain):
@@ -314,7 +313,7 @@ class Archiver:
                 self._snapshot_backoff.reset()
                 return 0
         except (ObjectStoreFailed, KmsError) as error:
-            log.warning("can't archive a snapshot", place=self._destination.place, reason=str(error))
+            log.warning("can't archive a snapshot", place=self.destination.place, reason=str(error))
             self._snapshot_failure = str(error)
         self._snapshot_at = trio.current_time() + self._snapshot_backoff.take()
         return 0

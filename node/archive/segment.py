@@ -5,27 +5,35 @@
 The head wraps 32 fresh bytes to the recovery key. The part key depends on them, on the whole head and on the
 authentication key. So only the region's nodes can write a segment, and none can be moved to another position or
 timeline. The label `keycluster/archive/1` takes the place of the backup's.
+
+A node can't decrypt a segment. So from region version 5 on, the head ends with a MAC by which a node recognises it:
+
+    mac = HMAC-SHA-256(authentication key, b"keycluster/archive-head/1" ‖ the head without it)
 """
 
+import hmac
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import time_of
 from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import LogIndex
-from keycluster.cluster.versions import KNOWN, encode
+from keycluster.cluster.versions import KNOWN, Since, encode
 from keycluster.node.backup.format import HASH_BYTES, PREFIX_BYTES, SECRET_BYTES, BackupRefused, part_cipher
 from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
 MAGIC: Final = b"KCARCH\x00\x01"
 LABEL: Final = b"keycluster/archive/1"
+MAC_LABEL: Final = b"keycluster/archive-head/1"
 ENTRIES_MAX: Final = 4_096
 ENTRIES_BYTES_MAX: Final = 2 << 20
 SEGMENT_BYTES_MAX: Final = 2 * ENTRIES_BYTES_MAX
@@ -53,6 +61,7 @@ class SegmentHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     time: int  # `newest_stamp` of its entries.
     recovery_key: str  # The recovery key's id.
     wrapped: bytes
+    mac: Annotated[bytes, Since(5)] = b""
 
 
 class SegmentContent(Struct, frozen=True, array_like=True):
@@ -83,10 +92,20 @@ def seal_segment(
 ) -> bytes:
     fresh = entropy.random_bytes(SECRET_BYTES)
     wrapped = entropy.wrap(fresh, to=key.public_key, info=LABEL + origin.region.encode())
-    head = encode(SegmentHead(origin, position, snapshot, version, time, recovery_key_id(key.public_key), wrapped))
+    fields = SegmentHead(origin, position, snapshot, version, time, recovery_key_id(key.public_key), wrapped)
+    head = encode(replace(fields, mac=_mac(fields, key)) if version >= features.ROLLBACK_DETECTION.since else fields)
     beginning = MAGIC + len(head).to_bytes(PREFIX_BYTES - len(MAGIC), "big") + head
     sealed = beginning + part_cipher(fresh, key.authentication_key, beginning, LABEL).seal(0, encode(content))
     return sealed + sha256(sealed).digest()
+
+
+def is_written_by_region(head: SegmentHead, key: RecoveryKey) -> bool:
+    """Whether the header's MAC proves that, as opposed to somebody who has only the store's credentials."""
+    return hmac.compare_digest(head.mac, _mac(head, key))
+
+
+def _mac(head: SegmentHead, key: RecoveryKey) -> bytes:
+    return hmac.digest(key.authentication_key, MAC_LABEL + encode(replace(head, mac=b"")), "sha256")
 
 
 def read_segment_head(segment: bytes) -> SegmentHead:

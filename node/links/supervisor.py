@@ -14,10 +14,11 @@ import trio
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, Network
+from keycluster.cluster.schema.multi_region.comparisons import NoteComparison, is_compared
 from keycluster.cluster.schema.multi_region.links import ActivateRegionLink, LinkRecord, LinkState, load_links
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
-from keycluster.cluster.types import SECOND, ClusterTime, NodeId
+from keycluster.cluster.types import SECOND, ClusterTime, NodeId, Term
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.consensus.interface import Consensus
@@ -98,6 +99,9 @@ class RegionLinks:
                         await self._use(link, channel, health)
                     except* (LinkDown, KmsError) as failures:
                         _note_failure(link, health, _first(failures))
+                    view = self._consensus.view
+                    if is_compared(view, link.region, view.applied_term):
+                        await carry_out(self._consensus, self._node, NoteComparison(link.region, Term(0)))
                     if trio.current_time() - began > PING_EVERY_S:
                         backoff.reset()
                     await trio.sleep(backoff.take())

@@ -14,6 +14,7 @@ from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.multi_region.comparisons import NoteComparison, is_compared
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import (
     is_restoring,
@@ -24,12 +25,13 @@ from keycluster.cluster.schema.multi_region.records import (
     related_keys,
 )
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import DependencyTimeoutException, KmsError, ValidationException, error_of
 from keycluster.node.consensus.interface import Consensus
-from keycluster.node.consensus.proposing import is_final
+from keycluster.node.consensus.proposing import carry_out, is_final
 from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.links.channel import LinkChannel, printable
 from keycluster.node.links.keys import OpenLink
@@ -44,6 +46,7 @@ RETRY_S: Final = 2.0
 """The pause for an account whose keys all failed in an exchange. Other accounts continue."""
 COMPARE_EVERY_S: Final = 900.0
 COMPARE_RETRY_S: Final = 10.0
+QUEUE_S_MAX: Final = 30.0
 COMPARE_PAUSE_S: Final = 0.02
 """The shortest pause after a page."""
 
@@ -56,6 +59,7 @@ class KeyReplicator:
     """The links' `Replicator`. It derives all of its work from rows, so it can be cancelled at any time."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy) -> None:
+        self._node = node
         self._consensus = consensus
         self._receiver = KeyReceiver(node=node, consensus=consensus, keyring=keyring, entropy=entropy)
         self._watchers: dict[str, TableWatcher] = {}  # By region. A subscription can't be cancelled.
@@ -81,11 +85,28 @@ class KeyReplicator:
             while not await self._compare(channel):  # noqa: ASYNC110  # A retry, not a poll.
                 await trio.sleep(backoff.take())
             backoff.reset()
-            await trio.sleep(COMPARE_EVERY_S)
+            with trio.move_on_after(COMPARE_EVERY_S):
+                while region_version(self._consensus.view) < features.FAILBACK.since:  # noqa: ASYNC110
+                    await trio.sleep(COMPARE_RETRY_S)
+                await self._note_comparison(channel.region)
+                await trio.sleep_forever()
+
+    async def _note_comparison(self, region: str) -> None:
+        """Waits a little for the keys that the comparison has left to the queue. One that is stuck mustn't stop it."""
+        view = self._consensus.view
+        if region_version(view) < features.FAILBACK.since or is_compared(view, region, view.applied_term):
+            return
+        compared_at = applied_time(view)
+        with trio.move_on_after(QUEUE_S_MAX):
+            while (oldest := self.oldest_unacknowledged(region)) is not None and oldest <= compared_at:  # noqa: ASYNC110
+                await trio.sleep(COMPARE_PAUSE_S)
+        while not is_compared(view, region, view.applied_term):
+            if not await carry_out(self._consensus, self._node, NoteComparison(region, view.applied_term)):
+                await trio.sleep(RETRY_S)
 
     async def _compare(self, channel: LinkChannel) -> bool:
         """Exchanges the keys that differ, unless they are queued anyway. Returns whether all of that succeeded."""
-        view, link, after, has_succeeded = self._consensus.view, channel.link, "", True
+        view, link, after, errors = self._consensus.view, channel.link, "", list[KmsError]()
         while True:
             with scan_page():
                 page, found = page_after(view, link.record, link.peer, after), Differences(())
@@ -95,10 +116,12 @@ class KeyReplicator:
             keys = [key for key in page.to_exchange(found) if load_update(view, link.region, key[1]) is None]
             while keys:
                 results = await self._exchange(channel, keys)
-                has_succeeded &= all(error is None for _, error in results)
+                errors += (error for _, error in results if error is not None)
                 keys = keys[len(results) :]
             if not (after := page.next):
-                return has_succeeded
+                if errors and all(map(_is_void, errors)):  # A bug that meets one key mustn't keep clients away.
+                    await self._note_comparison(link.region)
+                return not errors
             await pause_scan(COMPARE_PAUSE_S)
 
     async def _send_queued(self, channel: LinkChannel) -> None:
@@ -215,7 +238,8 @@ class KeyReplicator:
         while keys:
             before = {key: self._listed_ids(link, *key) for key in keys[:KEYS_MAX]}
             for response, error in await self._exchange(channel, keys, knows_lineage=knows_lineage):
-                if error is not None:
+                # A void report would be void again. The comparisons retry that key once the link is active.
+                if error is not None and not _is_void(error):
                     raise error
                 key = response.account, response.key_id
                 known = self._listed_ids(link, *key)
@@ -225,3 +249,7 @@ class KeyReplicator:
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
         """Returns the materials that a request would list. Unless they change, another one would bring nothing new."""
         return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)
+
+
+def _is_void(error: KmsError) -> bool:
+    return error.message == VOID.error_message

@@ -9,7 +9,7 @@ A link's row is keyed by the other region's name, because that is all that an AR
 
 import re
 from enum import StrEnum
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
@@ -26,6 +26,7 @@ from keycluster.cluster.schema.declaration import (
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
+from keycluster.cluster.versions import Since
 from keycluster.cluster.wire.errors import ValidationException
 
 LINKS_MAX: Final = 64
@@ -179,6 +180,7 @@ class ConfirmRegionLink(Body, frozen=True, tag=224):
     since: ClassVar[int] = features.REGION_LINKS.since
 
     peer_region: str
+    before_applications: Annotated[bool, Since(5)] = False  # Whether the restore may still be unconfirmed.
 
 
 class ActivateRegionLink(Body, frozen=True, tag=225):

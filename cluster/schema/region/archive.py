@@ -136,6 +136,12 @@ class StopArchive(Body, frozen=True, tag=169):
     since: ClassVar[int] = features.ARCHIVE.since
 
 
+class AcknowledgeFork(Body, frozen=True, tag=177):
+    """An operator has dealt with the foreign writes that made the region leave a timeline."""
+
+    since: ClassVar[int] = features.ROLLBACK_DETECTION.since
+
+
 def _configuration_details(body: ConfigureArchive) -> dict[str, Any]:
     return {
         "Place": body.place,
@@ -169,6 +175,19 @@ DECLARATIONS: Final = (
         StopArchive,
         operator_operation(
             "StopArchive", "Ends the archive, once no node has the `[archive]` setting any more.", scopes=(), shown=()
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={},
+        resources=(),
+        details=no_details,
+        restore=_NO_REPLAY,
+    ),
+    write(
+        AcknowledgeFork,
+        operator_operation(
+            "AcknowledgeFork", "Ends the warning about lost writes or a copy of the region.", scopes=(), shown=()
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

@@ -35,6 +35,8 @@ class RegionRecord(Record, frozen=True):
     """The time at which an operator last confirmed a restore, or a link that was held."""
     has_archive: Annotated[bool, Since(5)] = False  # Whether the archive's row exists. Always false before version 5.
     fork: Annotated[TimelineFork | None, Since(5)] = None  # The latest one.
+    contested_timeline: Annotated[str, Since(5)] = ""
+    """A timeline in which the region has found writes that aren't its own, until an operator acknowledges that."""
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

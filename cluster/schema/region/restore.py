@@ -40,6 +40,21 @@ class ConfirmRestore(Body, frozen=True, tag=162):
     since: ClassVar[int] = features.RESTORES.since
 
 
+class NoteRollback(Body, frozen=True, tag=176):
+    """Internal: the archive has writes that the region lacks. The region continues like a restored one."""
+
+    since: ClassVar[int] = features.ROLLBACK_DETECTION.since
+
+    timeline: str
+    after: LogIndex  # The end of the log on the old disks.
+    backup_time: ClusterTime  # They have all writes up to this time.
+    archived: LogIndex  # The timeline reaches at least this far.
+
+
+def _rollback_details(body: NoteRollback) -> dict[str, Any]:
+    return {"BackupTime": precise_time(body.backup_time), "RolledBackTo": body.after, "Timeline": body.timeline}
+
+
 def _restore_details(body: RestoreRegion) -> dict[str, Any]:
     backup_time = precise_time(body.backup_time) if body.backup_time else None
     return member_details(body.member) | access_key_details(body.access_key) | {"BackupTime": backup_time}
@@ -72,6 +87,15 @@ DECLARATIONS: Final = (
         details=no_details,
         restore=AfterRestore(Effect.GRANTS, has_steps=False),
     ),
+    # For readers of the trail it is a restore: the chain of digests forks, and later writes are undone.
+    audited_internal(
+        NoteRollback,
+        grows=False,
+        cost=size_only,
+        event="RestoreRegion",
+        details=_rollback_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    )._replace(name="NoteRollback", restore=None),
     audited_internal(
         RestoreRegion,
         grows=False,

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.region_names import STORED_REGION_NAME
+from keycluster.cluster.schema.multi_region.comparisons import ComparisonRecord, NoteComparison
 from keycluster.cluster.schema.multi_region.links import (
     ACCOUNTS_MAX,
     ADDRESS_CHARACTERS_MAX,
@@ -98,13 +99,15 @@ def update_link(transition: Transition, body: UpdateRegionLink) -> None:
 
 def remove_link(transition: Transition, body: RemoveRegionLink) -> None:
     transition.state.delete(Table.LINKS, link_row(_existing(transition, body.peer_region).region))
+    transition.state.delete(Table.COMPARISONS, link_row(body.peer_region))
 
 
 def confirm_link(transition: Transition, body: ConfirmRegionLink) -> None:
     link = _existing(transition, body.peer_region)
     if link.peer is None:
         raise ConflictException(f"The offer of {link.region} hasn't been accepted, so there is no link to confirm")
-    if transition.region.held_before:  # The link or some of its accounts may have been removed since the backup.
+    # The link or some of its accounts may have been removed since the backup.
+    if transition.region.held_before and not body.before_applications:
         raise ConflictException("Confirm the restore first, with `keycluster confirm-restore`")
     if link.state is LinkState.HELD:
         note_resumed(transition.state, transition.now)
@@ -128,6 +131,11 @@ def update_linked_region(transition: Transition, body: UpdateLinkedRegion) -> No
     if (new.incarnation, new.index) <= (old.incarnation, old.index):
         raise ConflictException(f"A later report of {link.region} is stored already")
     put_link(transition.state, replace(link, peer=new))
+
+
+def note_comparison(transition: Transition, body: NoteComparison) -> None:
+    row = link_row(_existing(transition, body.peer_region).region)
+    store(transition.state, Table.COMPARISONS, row, ComparisonRecord(body.term))
 
 
 def hold_links(state: StateWriter) -> None:
@@ -199,4 +207,5 @@ HANDLERS: Final[Handlers] = {
     ConfirmRegionLink: confirm_link,
     ActivateRegionLink: activate_link,
     UpdateLinkedRegion: update_linked_region,
+    NoteComparison: note_comparison,
 }

@@ -14,6 +14,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import ONLY_ROW, StateReader, Table, store
 from keycluster.cluster.schema.region.archive import (
+    AcknowledgeFork,
     ArchiveChain,
     ArchiveRecord,
     ConfigureArchive,
@@ -56,6 +57,8 @@ def configure_archive(transition: Transition, body: ConfigureArchive) -> None:
     if archive == before:
         raise ConflictException(OUTDATED)
     if before is not None and before.timeline != body.timeline:
+        if before.timeline and transition.version >= features.ROLLBACK_DETECTION.since:
+            transition.region = replace(transition.region, contested_timeline=before.timeline)
         leave_timeline(transition, after=before.log_needed_above)
     _store(transition, archive)
     _note_in_region(transition, has_archive=True)
@@ -93,6 +96,11 @@ def stop_archive(transition: Transition, body: StopArchive) -> admin.StopArchive
     transition.state.delete(Table.ARCHIVE, ONLY_ROW)
     _note_in_region(transition, has_archive=False)
     return admin.StopArchiveResponse()
+
+
+def acknowledge_fork(transition: Transition, body: AcknowledgeFork) -> admin.AcknowledgeForkResponse:
+    store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, contested_timeline=""))
+    return admin.AcknowledgeForkResponse()
 
 
 def discard_chain(transition: Transition, *, needs_timeline: bool = False) -> None:
@@ -164,4 +172,5 @@ HANDLERS: Final[Handlers] = {
     RecordArchivedSegment: record_segment,
     ReleaseKeyMaterial: release_key_material,
     StopArchive: stop_archive,
+    AcknowledgeFork: acknowledge_fork,
 }

@@ -1,4 +1,4 @@
-"""Applies the commands for a restore from a backup.
+"""Applies the commands for a restore from a backup, and for a rollback to old disks.
 
 The restored region has the old one's keys, accounts and policies. It drops the state that only made sense between the
 old nodes and their clients: members, join tokens, sessions and stored request outcomes.
@@ -17,20 +17,21 @@ from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, par
 from keycluster.cluster.schema.key_stores.records import ConnectionState, KeyStoreRecord
 from keycluster.cluster.schema.multi_region.records import note_resumed
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
-from keycluster.cluster.schema.region.restore import ConfirmRestore, RestoreRegion
+from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollback, RestoreRegion
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.schema.region.settings import RecordSettings
 from keycluster.cluster.state_machine.audit.spools import note_confirmed_restore
 from keycluster.cluster.state_machine.iam.issuers import drop_discovered_keys
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.links import hold_links
-from keycluster.cluster.state_machine.region.archive import leave_timeline
+from keycluster.cluster.state_machine.region.archive import OUTDATED, discard_chain, leave_timeline
 from keycluster.cluster.state_machine.region.clock import held_for_a_day, held_until_confirmed
 from keycluster.cluster.state_machine.region.founding import check_first, store_first
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import ValidationException
+from keycluster.cluster.wire.errors import ConflictException, ValidationException
 
 OLD_REGIONS: Final = (
     Table.MEMBERS,
@@ -59,21 +60,38 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
         raise ValidationException("A region is only restored by the first command after a backup's state")
     check_first(body.member, body.access_key)
     state = transition.state
-    _end_all_sessions(transition)
     leave_timeline(transition, after=body.after)
     for table in OLD_REGIONS:
         delete_rows(state, table)
+    transition.region = replace(transition.region, operators=transition.region.operators + 1, has_archive=False)
+    _await_confirmation(transition, body.backup_time, from_archive=body.from_archive)
+    store_first(state, transition.now, body.member, body.access_key)
+
+
+def note_rollback(transition: Transition, body: NoteRollback) -> None:
+    archive, region = load_archive(transition.state), transition.region
+    if archive is None or archive.timeline != body.timeline:
+        raise ConflictException(OUTDATED)
+    leave_timeline(transition, after=body.after)
+    discard_chain(transition, needs_timeline=True)
+    delete_rows(transition.state, Table.JOIN_TOKENS)
+    # If the disks are from before a restore's confirmation, the replay must begin at that restore's backup.
+    _await_confirmation(transition, region.backup_time if region.held_before else body.backup_time, from_archive=True)
+
+
+def _await_confirmation(transition: Transition, backup_time: ClusterTime, *, from_archive: bool) -> None:
+    """Makes the region not ready for applications, and ends all that the lost writes may have revoked for good."""
+    state = transition.state
+    _end_all_sessions(transition)
     _disconnect_key_stores(state)
     drop_discovered_keys(transition)
     hold_links(state)
     if transition.clock.era:
         _backdate_identities(state, ClusterTime(transition.now - 1))
-    store_first(state, transition.now, body.member, body.access_key)
-    region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
-    region = replace(region, backup_time=body.backup_time, from_archive=body.from_archive, has_archive=False)
+    region = replace(transition.region, held_before=transition.now, backup_time=backup_time, from_archive=from_archive)
     store(state, Table.REGION, ONLY_ROW, region)
     store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
-    change_rotation(state, generation_due=True)  # The old machines still have the domain key, and may be anywhere.
+    change_rotation(state, generation_due=True)  # Other machines still have the domain key, and may be anywhere.
 
 
 def confirm_restore(transition: Transition, body: ConfirmRestore) -> admin.ConfirmRestoreResponse:
@@ -125,5 +143,6 @@ def _disconnect_key_stores(state: StateWriter) -> None:
 HANDLERS: Final[Handlers] = {
     ConfirmRestore: confirm_restore,
     RestoreRegion: restore_region,
+    NoteRollback: note_rollback,
     RecordSettings: record_settings,
 }

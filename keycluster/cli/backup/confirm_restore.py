@@ -55,6 +55,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     add_bucket_options(parser)
     parser.add_argument("--replay", action="store_true", help="replay the revocations, after a confirmation prompt")
+    parser.add_argument(
+        "--no-confirm",
+        action="store_true",
+        help="with --replay: keep applications out, so that links can catch up first",
+    )
     parser.add_argument("--yes", action="store_true", help="with --replay: don't prompt for confirmation")
     parser.add_argument(
         "--ignore",
@@ -89,7 +94,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _run(options: argparse.Namespace, output: Output) -> int:
     if options.trail is not None:
         return _review_and_replay(options, output)
-    for name in ("replay", "ignore", "accept_unsigned", "root_manages", "since", "public_key"):
+    for name in ("replay", "no_confirm", "ignore", "accept_unsigned", "root_manages", "since", "public_key"):
         if getattr(options, name):
             raise CommandFailed(f"--{name.replace('_', '-')} needs --trail", status=MISTAKEN)
     _confirm(options)
@@ -103,7 +108,17 @@ def _run(options: argparse.Namespace, output: Output) -> int:
 
 
 def _confirm(options: argparse.Namespace) -> None:
-    with_client(options, lambda client: client.confirm_restore(timeout=options.timeout))
+    async def confirm(client: "KeyClient") -> list[str]:
+        links = (await client.node_status(timeout=options.timeout)).links or ()
+        await client.confirm_restore(timeout=options.timeout)
+        return [link.peer_region for link in links if link.state in ("held", "syncing")]
+
+    for peer in with_client(options, confirm):
+        print(
+            f"keycluster: warning: this region hasn't caught up with {peer}, and lacks the revocations made there. Run "
+            f"`keycluster region link confirm {peer}` and `keycluster region compare`",
+            file=sys.stderr,
+        )
 
 
 def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
@@ -126,7 +141,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
         return 0
     tasks, predicted = review.tasks(Status.TO_REPLAY), review.lockouts()
     if not options.yes:
-        _ask(len(tasks), will_confirm=not review.obstacles())
+        _ask(len(tasks), will_confirm=not review.obstacles() and not options.no_confirm)
     tasks += (task for task in review.tasks(Status.NOTHING_TO_REVOKE) if task.is_dependent)
     for due in in_rounds(tasks):
         must_wait = review.has_open_renames()
@@ -138,10 +153,10 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
                 )
         _send(options, [task for task in due if task.status is not Status.FAILED], dry_run=False)
     obstacles = review.obstacles()
-    if not obstacles:
+    if confirms := not obstacles and not options.no_confirm:
         _confirm(options)
-    lines = [*review.outcome(tasks, predicted=predicted), *([] if obstacles else [CONFIRMED])]
-    output.result(review.as_json(is_confirmed=not obstacles), lines=lines)
+    lines = [*review.outcome(tasks, predicted=predicted), *([CONFIRMED] if confirms else [])]
+    output.result(review.as_json(is_confirmed=confirms), lines=lines)
     if obstacles:
         raise CommandFailed(f"the restore is not confirmed: {'; '.join(obstacles)}", hint=review.advice())
     return 0

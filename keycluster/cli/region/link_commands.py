@@ -70,7 +70,13 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--reported-addresses", action="store_true", help="use the addresses that the other region reports"
     )
     confirm_help = "resume a link after a restore or recovery (operators only)"
-    _add_peer(region_command(links, "confirm", confirm_help, _confirm, description=CONFIRM))
+    confirm = region_command(links, "confirm", confirm_help, _confirm, description=CONFIRM)
+    _add_peer(confirm)
+    confirm.add_argument(
+        "--before-applications",
+        action="store_true",
+        help="catch up although the restore isn't confirmed; first run `region confirm-restore --replay --no-confirm`",
+    )
     remove = region_command(links, "remove", "remove a link (operators only)", _remove, description=REMOVE)
     _add_peer(remove)
     add_dry_run(remove)
@@ -137,7 +143,10 @@ def _update(options: argparse.Namespace, output: Output) -> None:
 
 
 def _confirm(options: argparse.Namespace, output: Output) -> None:
-    _with_links(options, lambda client: client.confirm_region_link(peer_region=options.peer))
+    is_early = options.before_applications or None
+    _with_links(
+        options, lambda client: client.confirm_region_link(peer_region=options.peer, before_applications=is_early)
+    )
     line = f"confirmed the link to {options.peer}; it becomes active once this region has caught up"
     output.result({"PeerRegion": options.peer}, lines=[line])
 

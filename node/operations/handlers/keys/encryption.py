@@ -31,6 +31,7 @@ from keycluster.cluster.crypto.blob import (
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.limits import check_offered
+from keycluster.cluster.schema.multi_region.comparisons import uncompared_regions
 from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.wire.errors import (
     IncorrectKeyException,
@@ -383,11 +384,20 @@ def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_contex
             call.node.decoy.decrypt(blob, encryption_context)
 
 
+def _is_uncompared(call: Invocation, key: CachedKey) -> bool:
+    shared, view = key.record.multi_region, call.node.view
+    return shared is not None and any(
+        one in shared.others for one in uncompared_regions(view, key.record.account, view.applied_term)
+    )
+
+
 def _open(call: Invocation, key: CachedKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
     """Decrypts a blob. An unknown backing key, a wrong encryption context and tampered bytes all give the same error,
     without a message, unless a related key may have that backing key."""
     backing = key.blob_key(blob.backing_key_id)
-    if backing is None and may_be_behind(call.node.view, key.record, blob.backing_key_id):
+    if backing is None and (
+        may_be_behind(call.node.view, key.record, blob.backing_key_id) or _is_uncompared(call, key)
+    ):
         raise KeyUnavailableException(
             f"{key.arn} lacks the key material of this ciphertext, and may be behind its related keys. "
             "Try again later, or in another region. An operator can see the cause with `keycluster status`."

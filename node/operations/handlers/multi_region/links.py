@@ -45,7 +45,7 @@ async def remove_region_link(node: OperatorContext, call: OperatorCall) -> msgsp
 
 
 async def confirm_region_link(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    await node.propose(call, ConfirmRegionLink(call.request.peer_region))
+    await node.propose(call, ConfirmRegionLink(call.request.peer_region, bool(call.request.before_applications)))
     return admin.ConfirmRegionLinkResponse()
 
 

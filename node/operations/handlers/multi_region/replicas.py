@@ -1,14 +1,22 @@
 """Request handlers for multi-Region keys."""
 
+from hashlib import sha256
 from typing import Final
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
-from keycluster.cluster.schema.multi_region.records import ROW_PREFIX, load_update, may_lack_admissions, related_keys
+from keycluster.cluster.schema.multi_region.records import (
+    ROW_PREFIX,
+    load_update,
+    material_ids,
+    may_lack_admissions,
+    related_keys,
+)
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
     PromoteReplica,
@@ -17,6 +25,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
     UpdatePrimaryRegion,
 )
 from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.state_machine.keys.descriptions import current_material_id
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire import admin
@@ -114,18 +123,31 @@ def related_keys_page(
 ) -> admin.ListRelatedKeysResponse:
     limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
     after, is_incomplete = request.marker or "", bool(request.include_unlisted) and may_lack_admissions(state)
-    if is_incomplete:
+    if is_incomplete or request.with_settings:
         rows = state.scan(Table.KEYS, prefix=ROW_PREFIX, after=max(after.encode(), ROW_PREFIX), limit=limit + 1)
         key_ids = [KeyId(row.decode()) for row, _ in rows]
     else:
         key_ids = related_keys(state, request.related_region, after=after, limit=limit + 1)
     keys = (key for key_id in key_ids[:limit] if (key := load_key(state, key_id)) is not None)
     entries = tuple(
-        _related_key_entry(state, key, request.related_region, now, is_outdated=is_incomplete)
+        replace(
+            _related_key_entry(state, key, request.related_region, now, is_outdated=is_incomplete),
+            settings=_settings(key) if request.with_settings else None,
+        )
         for key in keys
-        if request.include_unlisted or request.related_region in shared_of(key).others
+        if request.include_unlisted or request.with_settings or request.related_region in shared_of(key).others
     )
     return admin.ListRelatedKeysResponse(keys=entries, next_marker=key_ids[limit - 1] if key_ids[limit:] else None)
+
+
+def _settings(key: KeyRecord) -> admin.ReplicaSettings:
+    policy = "".join((key.policy or "").replace(f":{shared_of(key).region}:", "::").split())
+    return admin.ReplicaSettings(
+        aliases=key.aliases,
+        policy_sha256=sha256(policy.encode()).hexdigest(),
+        materials=len(material_ids(key)),
+        current_material_id=current_material_id(key),
+    )
 
 
 def _related_key_entry(

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cluster.schema.region.archive import ReleaseKeyMaterial, StopArchive
+from keycluster.cluster.schema.region.archive import AcknowledgeFork, ReleaseKeyMaterial, StopArchive
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
@@ -25,7 +25,13 @@ async def stop_archive(node: OperatorContext, call: OperatorCall) -> msgspec.Str
     return admin.StopArchiveResponse()
 
 
+async def acknowledge_fork(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    await node.propose(call, AcknowledgeFork())
+    return admin.AcknowledgeForkResponse()
+
+
 OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
     "ReleaseKeyMaterial": release_key_material,
     "StopArchive": stop_archive,
+    "AcknowledgeFork": acknowledge_fork,
 }

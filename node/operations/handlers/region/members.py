@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster.schema.multi_region.comparisons import uncompared_regions
 from keycluster.cluster.schema.records import decode_record
 from keycluster.cluster.schema.region.members import (
     BeginRemoveMember,
@@ -27,12 +28,14 @@ _SERVING: Final = (MemberState.ACTIVE, MemberState.REMOVING)
 
 def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListNodesResponse:
     """Lists the serving members, including those being removed, which serve until they have left."""
-    authority = load_authority(call.node.view, AuthorityName.CLIENT)
+    view = call.node.view
+    authority = load_authority(view, AuthorityName.CLIENT)
     return nodes.ListNodesResponse(
         authority=None if authority is None else authority.certificate,
         sealed_by=call.node.sealed_by or None,
         public_address=public_address(call.node),
         has_own_certificate=call.node.has_own_certificate or None,
+        may_be_behind=tuple(uncompared_regions(view, call.caller.account, view.applied_term)) or None,
         nodes=tuple(
             nodes.RegionNode(
                 node_id=member.node,

@@ -1,0 +1,101 @@
+"""Keeps a region from serving after all its disks were rolled back, if its archive proves that.
+
+1. Before a node takes part in Raft, it looks for a segment beyond its log whose MAC is the region's.
+2. That is normal for a node that was down while the others went on. But it doesn't serve yet.
+3. A segment has only committed entries, and a leader has all of those from earlier terms. So if this node is the first
+   leader that it sees, and still lacks them, the region has lost writes. It proposes `NoteRollback`.
+4. Under another leader, it serves once its state has that segment or that command, or after `FOLLOWER_S_MAX`.
+
+No later leader draws this conclusion. Otherwise a test copy that writes to the same bucket could stop the region.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster import features
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.environment import ObjectStoreFailed
+from keycluster.cluster.replica import Replica
+from keycluster.cluster.schema.region.archive import ArchiveRecord
+from keycluster.cluster.schema.region.clock import applied_time
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.restore import NoteRollback
+from keycluster.cluster.store.log import LogStore
+from keycluster.cluster.types import LogIndex
+from keycluster.cluster.wire.errors import NOT_READY, KmsError
+from keycluster.node.archive.destination import Destination
+from keycluster.node.archive.reading import checked_head, read_segment
+from keycluster.node.archive.segment import is_written_by_region
+from keycluster.node.backup.format import BackupRefused
+from keycluster.node.backup.producer import current_recovery_key
+from keycluster.node.consensus.interface import Consensus
+
+LOOK_S_MAX: Final = 3.0
+"""The longest delay of a start by the store."""
+FOLLOWER_S_MAX: Final = 3.0
+POLL_S: Final = 0.02
+
+log = structlog.get_logger(__name__)
+
+
+class RollbackGuard:
+    """Call `look` before the member runs, and `run` once it does."""
+
+    def __init__(
+        self, destination: Destination, *, replica: Replica, consensus: Consensus, stored: LogStore, keyring: Keyring
+    ) -> None:
+        self._destination = destination
+        self._replica = replica
+        self._consensus = consensus
+        self._stored = stored
+        self._keyring = keyring
+        self._suspected: NoteRollback | None = None
+
+    async def look(self) -> None:
+        view, archive = self._consensus.view, self._destination.archive()
+        if archive is None or region_version(view) < features.ROLLBACK_DETECTION.since:
+            return
+        try:
+            with trio.fail_after(LOOK_S_MAX):
+                archived = await self._proven_end(archive)
+        except (ObjectStoreFailed, KmsError, trio.TooSlowError) as error:
+            log.warning("not checked: whether the archive is ahead of this node", reason=str(error) or "timed out")
+            return
+        if archived is not None:
+            self._suspected = NoteRollback(archive.timeline, self._stored.last_index, applied_time(view), archived)
+            self._replica.is_withheld = True
+
+    async def _proven_end(self, archive: ArchiveRecord) -> LogIndex | None:
+        timeline, origin = self._destination.timeline(archive), self._destination.origin(archive)
+        later = await timeline.segments(beyond=self._stored.last_index, count=1)
+        for segment in (*later[-1:], *reversed(later[:3])):  # The last may be damaged, or under a newer recovery key.
+            with suppress(BackupRefused):
+                head = checked_head(await read_segment(timeline, segment), segment, origin)
+                if is_written_by_region(head, current_recovery_key(self._consensus.view, self._keyring)):
+                    return segment.last
+        return None
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Lets the node serve as soon as the suspicion has ended, or has put the region on hold."""
+        task_status.started()
+        suspected, followed_s = self._suspected, 0.0
+        while suspected is not None and self._is_open(suspected) and followed_s < FOLLOWER_S_MAX:
+            term_start = self._replica.core.term_start
+            if not self._destination.is_leader or term_start is None:
+                followed_s += POLL_S if self._consensus.leader is not None else 0
+            elif suspected.archived < term_start:
+                break
+            elif await self._destination.record(suspected):
+                log.error(NOT_READY, log_ends=suspected.after, archive_reaches=suspected.archived)
+            await trio.sleep(POLL_S)
+        self._replica.is_withheld = False
+        await trio.sleep_forever()
+
+    def _is_open(self, suspected: NoteRollback) -> bool:
+        archive = self._destination.archive()
+        if archive is None or archive.timeline != suspected.timeline:  # NoteRollback and a recovery both leave it.
+            return False
+        return archive.chain is None or archive.chain.end < suspected.archived
