@@ -23,12 +23,12 @@ from keycluster.node.config import NODE_TABLES, ConfigError, NodeConfig, SealCon
 from keycluster.node.seals.command_files import plain_files
 from keycluster.node.startup import systemd
 from keycluster.node.startup.checks import check_startup
-from keycluster.node.startup.findings import Finding, NextStart, skipped
+from keycluster.node.startup.findings import Finding, NextStart, risk, skipped
 from keycluster.node.startup.service import boot_paths
 from keycluster.node.system.installation import installed_release
 from keycluster.node.system.mounts import require_mount
 from keycluster.node.system.placement import is_on_machine, share_disk
-from keycluster.node.system.variables import RELOADED, NodeVariables
+from keycluster.node.system.variables import RELOADED, NodeVariables, loses_address
 
 INSPECT_EVERY_S: Final = 30.0
 INSPECT_S_MAX: Final = 10.0
@@ -152,6 +152,10 @@ class Inspector:
                 return running.seal, [Finding(f"{file}: `{name}` was edited, but the data directory belongs to {own}")]
         variables, _ = self.variables.read()
         findings = check_startup(replace(self._start, config=config, variables=variables))
+        if config.has_bucket and loses_address(self.variables(), variables):
+            findings.append(
+                risk(f"{self.variables.file} has lost AWS_ENDPOINT_URL_S3, so a restarted node would use AWS")
+            )
         if not any(finding.is_error or finding.is_risk for finding in findings):
             findings += (
                 skipped(f"whether the node starts with {name}, which was edited after its start")

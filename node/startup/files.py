@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from keycluster.cluster.environment import Disk, FolderInUse
@@ -59,11 +60,11 @@ def check_data(start: NextStart) -> Iterator[Finding]:
     if disk.free(data) < LOW_BYTES:
         yield warning(f"data: the disk has less than {LOW_BYTES >> 30} GiB left")
     if isinstance(start.config, NodeConfig) and holds_node(data, disk):
-        yield from _check_databases(data)
+        yield from _check_databases(data, is_in_use=start.running is not None and start.running.data == data)
 
 
-def _check_databases(data: Path) -> Iterator[Finding]:
-    """A running node keeps using a file that was deleted, or given to another user.
+def _check_databases(data: Path, *, is_in_use: bool) -> Iterator[Finding]:
+    """A running node keeps using a file that was deleted, replaced, or given to another user.
 
     The files aren't opened, because closing one would release SQLite's locks in this process.
     """
@@ -74,6 +75,17 @@ def _check_databases(data: Path) -> Iterator[Finding]:
             yield Finding(f"data: {user} can't write to {denied[0]}: chown -R {user} {data}")
         elif file.name != LOCK_NAME and not os.path.exists(file):
             yield Finding(f"data: {file} is missing: keep a running node running, and replace it")
+        elif file.name != LOCK_NAME and is_in_use and not _is_open(file):
+            yield Finding(f"data: {file} is a copy that lacks the latest writes: keep the node running, and replace it")
+
+
+def _is_open(file: Path) -> bool:
+    named = file.stat()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            if os.path.samestat(named, os.fstat(int(descriptor.name))):
+                return True
+    return False
 
 
 def check_certificate(start: NextStart) -> Iterator[Finding]:

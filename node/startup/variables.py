@@ -4,6 +4,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
@@ -20,13 +21,15 @@ def check_environment_file(start: NextStart) -> Iterator[Finding]:
     if file is None or not os.path.lexists(file) or _is_read_by_systemd(file, start.service):
         return
     try:
-        read_variables(file)
+        variables = read_variables(file)
     except EnvironmentFileUnusable as error:
         remedy, user = "", user_name(os.geteuid())
         if os.path.exists(file) and not os.access(file, os.R_OK):
             remedy = f". It belongs to {user_name(file.stat().st_uid)}: chown {user} {file}, and chmod 600"
         yield risk(f"{error}, so a starting node ignores all its variables{remedy}")
         return
+    if start.variables is None:  # Then the caller's own are used for the buckets, but the node would get these.
+        yield from check_variables(replace(start, variables=variables))
     if file.stat().st_mode & stat.S_IROTH and file.parent.stat().st_mode & stat.S_IXOTH:
         yield warning(f"others on this machine can read the buckets' credentials: chmod 600 {file}")
 

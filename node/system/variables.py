@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.environment import BUCKET_VARIABLES
+from keycluster.cluster.environment import BUCKET_VARIABLES, bucket_variables
 from keycluster.cluster.text import read_text
 from keycluster.node.actors import next_look
 
@@ -65,6 +65,11 @@ def read_variables(path: Path) -> dict[str, str]:
 
 def has_credentials(variables: Mapping[str, str]) -> bool:
     return all(map(variables.get, CREDENTIALS))
+
+
+def loses_address(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
+    """Whether the store's address was removed, so that requests would go to AWS."""
+    return "AWS_ENDPOINT_URL_S3" in bucket_variables(before).keys() - bucket_variables(after).keys()
 
 
 def overridden(variables: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
@@ -123,8 +128,9 @@ class NodeVariables:
         self._current = dict(self._current)
 
     async def _reload(self) -> None:
-        """Keeps the variables in use while the file is unusable or lacks credentials, as it may during an edit."""
+        """Keeps the variables in use while the file is unusable or incomplete, as it may during an edit."""
         found, problem = await trio.to_thread.run_sync(self.read, abandon_on_cancel=True, limiter=self._thread)
-        if problem is None and has_credentials(found) and of_buckets(found) != of_buckets(self._current):
+        is_complete = problem is None and has_credentials(found) and not loses_address(self._current, found)
+        if is_complete and of_buckets(found) != of_buckets(self._current):
             log.info("the buckets have new variables", file=str(self.file))
             self._current = found

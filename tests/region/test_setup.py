@@ -163,7 +163,12 @@ def test_one_command_restores_a_region_with_its_settings(machine: SetupMachine, 
             ciphertext = machine.run("data", "encrypt", "--key", key, given="kept")  # This waits for the archive.
         shutil.copytree(machine.directory / "shares", other.directory / "shares")
         shares = [f"--shares-file={path}" for path in sorted((other.directory / "shares").iterdir())[:3]]
-        assert "confirm-restore" in other.run("setup", *other.options, "--restore", "s3://kms", "--az", "a", *shares)
+        restore = ("setup", *other.options, "--restore", "s3://kms", "--az", "a", *shares)
+        assert other.is_killed("node.sealed", *restore)
+        text = other.config.read_text()
+        other.config.write_text(text.replace("[aws]\n", '[aws]\ncertificate = "absent"\nprivate_key = "absent"\n'))
+        assert "confirm-restore --trail s3://kms --env-file" in other.run(*restore)
+        other.config.write_text(text)
         with other.serving(variables):
             other.check_region()
             assert other.run("data", "decrypt", given=ciphertext) == "kept"

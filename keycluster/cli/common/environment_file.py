@@ -46,10 +46,12 @@ def use_bucket_variables(file: Path | None) -> None:
     if file is None:
         return
     if system.PLATFORM == "linux":
-        from keycluster.cli.common.users import as_editor  # Other systems lack its modules.
+        from keycluster.cli.common.users import as_editor, editor_of  # Other systems lack its modules.
 
         with as_editor(file):  # That user could replace it with a link to one of root's files.
             given = read_environment_file(file)
+        if editor_of(file) is not None and not has_credentials(given):
+            return  # That user mustn't choose where root's own credentials go.
     else:
         given = read_environment_file(file)
     replace_environment(overridden(os.environ, of_buckets(given)))

@@ -182,6 +182,10 @@ INFORMED = {
         lambda site: site.aws("s3 rm --recursive s3://kms/archive --exclude '*.kcchanges'"), "backups: .*are missing"
     ),
     "snapshot overwritten": Slip(overwrite_snapshot, "backups: .*are damaged"),
+    "store's address overwritten": Slip(on_nodes(f"sed -i /ENDPOINT/d {ENVIRONMENT}"), "restart: .*lost AWS_ENDPOINT"),
+    "databases replaced by copies": Slip(
+        on("b", "cd /var/lib/keycluster/data; cp -a log new; mv log old; mv new log"), "restart: .*log.db is a copy"
+    ),
     "segment rots": Slip(rot_segment, "backups: .*are damaged"),
     "bucket encrypted with the region's key": Slip(encrypt_with_own_key, "backups: .*own key"),
     "versioning turned on": Slip(keep_versions),

@@ -48,7 +48,7 @@ def collect_variables(
     key_id, secret = CREDENTIALS
     if key_id not in variables or secret not in variables:
         if not dialogue.can_ask:
-            hint = f"set {key_id} and {secret}, or give them in --env-file FILE"
+            hint = f"set {key_id} and {secret}, or give them in --env-file FILE. With --no-bucket the node needs none"
             raise CommandFailed("the bucket's credentials are needed", hint=hint, status=2)
         variables[key_id] = dialogue.ask("The bucket's access key id", option=key_id, default=variables.get(key_id))
         typed = {key_id: variables[key_id], secret: dialogue.ask_secret("Its secret access key")}

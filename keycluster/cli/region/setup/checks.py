@@ -59,6 +59,9 @@ def check_plan(
         raise CommandFailed(f"{failure.message}; nothing was changed", hint=failure.hint) from None
     with tempfile.TemporaryDirectory() as staging:
         config = _staged(plan, files, Path(staging))
+        if plan.goal is Goal.RESTORE:  # These mustn't hold up the keys. `store_problems` warns of them later.
+            balancing = replace(config.balancing, certificate=None)
+            config = replace(config, archive=None, audit=replace(config.audit, objects=None), balancing=balancing)
         start = NextStart(
             config=config,
             config_file=config_file,

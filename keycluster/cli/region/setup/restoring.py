@@ -1,6 +1,7 @@
 """The parts of `setup --restore`: opens the source, takes over the lost region's settings, and lists the next steps."""
 
 import argparse
+import re
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -9,7 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from keycluster.cli.backup.archive_access import scratch_directory
-from keycluster.cli.backup.sources import Source, open_source, parse_source
+from keycluster.cli.backup.destinations import SUFFIX
+from keycluster.cli.backup.sources import BUCKET_SCHEME, Source, open_source, parse_source
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
 from keycluster.cli.common.users import as_editor
@@ -20,12 +22,12 @@ from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.records import StateReader
 from keycluster.node.backup.own_keys import cycle_text, find_key
-from keycluster.node.config import BUCKET_URL, NodeConfig
+from keycluster.node.config import BUCKET_URL
 from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.startup.files import check_certificate
 from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.stores import check_stores
-from keycluster.node.system.variables import FILE_NAME, has_credentials
+from keycluster.node.system.variables import FILE_NAME, has_credentials, overridden
 
 
 @contextmanager
@@ -69,8 +71,11 @@ def with_former_settings(plan: Plan, former: FormerSettings, options: argparse.N
         tables["audit"] = {"objects": archive.removesuffix(ARCHIVE_PREFIX) + TRAIL_PREFIX}  # As `setup` lays it out.
     config, text = merged_config(plan.own_table, tables, options)
     variables = plan.variables
+    # The address at which an archive was just read stays, even if that is AWS's, which needs no variable.
+    if config.has_bucket and not options.restore.startswith(BUCKET_SCHEME):
+        variables = overridden(former.variables, variables)
     if config.has_bucket and not has_credentials(variables):
-        variables = buckets.collect_variables(variables, options, dialogue, region=former.variables)
+        variables = buckets.collect_variables(variables, options, dialogue, region={})
     return replace(plan, config=config, new_text=text, variables=variables)
 
 
@@ -85,15 +90,28 @@ def store_problems(plan: Plan, config_file: Path, state: StateReader) -> list[st
     start = NextStart(
         config=plan.config, config_file=config_file, variables=plan.variables, writes_probe=True, is_own_key=refuse_own
     )
-    return [finding.text for check in (check_stores, check_certificate) for finding in check(start)]
+    stores = (
+        f"{finding.text}. Repair the store, or correct {config_file} and restart the node"
+        for finding in check_stores(start)
+    )
+    return [*stores, *(finding.text for finding in check_certificate(start))]
 
 
-def remaining_steps(config: NodeConfig, config_file: Path, endpoints: Path, trail: str | None) -> list[str]:
-    """`trail` is the lost region's, if that is known."""
-    trail = trail or str(config.audit.objects or "PLACE")
+def former_trail(source: str, former: FormerSettings | None) -> str:
+    """Returns the place of the lost region's trail, or a placeholder. `former` is unknown to a repeated command."""
+    tables = {} if former is None else former.tables
+    trail, archive = (tables.get(name, {}).get("objects", "") for name in ("audit", "archive"))
+    is_beside_archive = trail.removesuffix(TRAIL_PREFIX) == archive.removesuffix(ARCHIVE_PREFIX) or not trail
+    if source.startswith(BUCKET_SCHEME) and not source.endswith(SUFFIX) and is_beside_archive:
+        bucket = re.sub(rf"(?<!/)/{ARCHIVE_PREFIX}(/.*)?$", "", source)  # It may be a copy of the former bucket.
+        return bucket.rstrip("/")
+    return str(trail or "PLACE")
+
+
+def remaining_steps(config_file: Path, endpoints: Path, trail: str) -> list[str]:
     confirm = ["keycluster", "region", "confirm-restore", "--trail", trail]
     if BUCKET_URL.fullmatch(trail):
-        confirm += ["--env-file", str(config_file.with_name(FILE_NAME))]
+        confirm += ["--env-file", str(file) if (file := config_file.with_name(FILE_NAME)).exists() else "FILE"]
     return [
         f"export KEYCLUSTER_ENDPOINTS={shlex.quote(str(endpoints))}",
         f"list the writes after the recovery point: {shlex.join(confirm)}",

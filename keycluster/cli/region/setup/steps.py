@@ -45,7 +45,13 @@ from keycluster.cli.region.setup import buckets, service
 from keycluster.cli.region.setup.checks import check_plan
 from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, given_key_files, join_failure, make_plan
 from keycluster.cli.region.setup.questions import Dialogue
-from keycluster.cli.region.setup.restoring import remaining_steps, source_of, store_problems, with_former_settings
+from keycluster.cli.region.setup.restoring import (
+    former_trail,
+    remaining_steps,
+    source_of,
+    store_problems,
+    with_former_settings,
+)
 from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cli.region.setup.service import Users
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
@@ -288,6 +294,8 @@ class _Setup:
 
     def _restore(self, existing: NodeConfig | None, output: Output) -> NodeConfig:
         options, dialogue, stored = self._options, self._dialogue, self._stored_variables()
+        if existing is not None:  # Without a configuration, the operator has moved the old node aside.
+            self._refuse_second_node(existing)
         if options.restore.startswith(BUCKET_SCHEME):
             stored = buckets.collect_variables(stored or {}, options, dialogue, region={})
             self._users = self._users.with_variables(stored)
@@ -477,7 +485,7 @@ class _Setup:
         return "serving"
 
     async def _wait_until_ready(self, config: NodeConfig) -> None:
-        hint = "`journalctl -u keycluster` has its log. Run `keycluster setup` again to continue"
+        hint = "`journalctl -u keycluster` has its log. Run the same command again to continue"
         why = "it is starting"
         with trio.move_on_after(READY_S_MAX):
             while True:
@@ -511,8 +519,8 @@ class _Setup:
         }[state]
         restored, steps = self._restored, list[str]()
         if has_endpoints and self._options.restore:
-            trail = None if restored is None else restored.former.tables.get("audit", {}).get("objects")
-            steps = remaining_steps(config, self._path, self._endpoints, trail)
+            trail = former_trail(self._options.restore, None if restored is None else restored.former)
+            steps = remaining_steps(self._path, self._endpoints, trail)
             lines += [*(point_lines(restored) if restored else ()), "the remaining steps (docs/operate/restore.md):"]
             lines += (f"  {number}. {step}" for number, step in enumerate(steps, start=1))
         elif has_endpoints:
