@@ -42,7 +42,7 @@ PATIENCE_SECONDS: Final = 2.0
 CHECK_SECONDS: Final = 2.0
 PAUSE_SECONDS: Final = 0.1
 BEHIND_SECONDS_MAX: Final = 10.0
-"""The longest pause between the checks of a region that is behind. That can last for days, and each check is audited."""
+"""The longest pause between checks of a region that is behind. That can last for days, and each check is audited."""
 REMEMBERED_MAX: Final = 10_000
 """The most aliases, and the most refusals of each region, that a client remembers. The oldest is forgotten first."""
 

@@ -131,6 +131,7 @@ _RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
 _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
 _RELEASE_KEY_MATERIAL = changing("ReleaseKeyMaterial", admin.ReleaseKeyMaterialResponse)
 _STOP_ARCHIVE = changing("StopArchive", admin.StopArchiveResponse)
+_ACKNOWLEDGE_FORK = changing("AcknowledgeFork", admin.AcknowledgeForkResponse)
 _FIND_KEYS = reading("FindKeys", admin.FindKeysResponse)
 _TAKE_BACK_KEY = changing("TakeBackKey", admin.TakeBackKeyResponse, "key_id")
 _SET_PUBLIC_ADDRESS = changing("SetPublicAddress", admin.SetPublicAddressResponse)
@@ -1137,11 +1138,16 @@ class Operations(Calls):
         limit: int | None = None,
         marker: str | None = None,
         include_unlisted: bool | None = None,
+        with_settings: bool | None = None,
         timeout: float | None = None,
     ) -> admin.ListRelatedKeysResponse:
         """Lists the multi-Region keys that have a related key in a region (paginated)."""
         request = admin.ListRelatedKeysRequest(
-            related_region=related_region, limit=limit, marker=marker, include_unlisted=include_unlisted
+            related_region=related_region,
+            limit=limit,
+            marker=marker,
+            include_unlisted=include_unlisted,
+            with_settings=with_settings,
         )
         return await self._call(_LIST_RELATED_KEYS, request, timeout)
 
@@ -1193,10 +1199,10 @@ class Operations(Calls):
         return await self._call(_REMOVE_REGION_LINK, request, timeout)
 
     async def confirm_region_link(
-        self, *, peer_region: str, timeout: float | None = None
+        self, *, peer_region: str, before_applications: bool | None = None, timeout: float | None = None
     ) -> admin.ConfirmRegionLinkResponse:
         """Resumes a link that is held after a restore or recovery."""
-        request = admin.ConfirmRegionLinkRequest(peer_region=peer_region)
+        request = admin.ConfirmRegionLinkRequest(peer_region=peer_region, before_applications=before_applications)
         return await self._call(_CONFIRM_REGION_LINK, request, timeout)
 
     async def list_region_links(self, *, timeout: float | None = None) -> admin.ListRegionLinksResponse:
@@ -1554,6 +1560,11 @@ class Operations(Calls):
         """Ends the archive, once no node has the `[archive]` setting any more."""
         request = admin.StopArchiveRequest()
         return await self._call(_STOP_ARCHIVE, request, timeout)
+
+    async def acknowledge_fork(self, *, timeout: float | None = None) -> admin.AcknowledgeForkResponse:
+        """Ends the warning about lost writes or a copy of the region."""
+        request = admin.AcknowledgeForkRequest()
+        return await self._call(_ACKNOWLEDGE_FORK, request, timeout)
 
     async def find_keys(self, *, references: Sequence[str], timeout: float | None = None) -> admin.FindKeysResponse:
         """Returns those of the named keys that exist in any account, with the ids of their materials."""

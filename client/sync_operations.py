@@ -1140,6 +1140,7 @@ class SyncOperations(BlockingMethods[Operations]):
         limit: int | None = None,
         marker: str | None = None,
         include_unlisted: bool | None = None,
+        with_settings: bool | None = None,
         timeout: float | None = None,
     ) -> admin.ListRelatedKeysResponse:
         """Lists the multi-Region keys that have a related key in a region (paginated)."""
@@ -1149,6 +1150,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 limit=limit,
                 marker=marker,
                 include_unlisted=include_unlisted,
+                with_settings=with_settings,
                 timeout=timeout,
             ),
             timeout,
@@ -1205,9 +1207,16 @@ class SyncOperations(BlockingMethods[Operations]):
         """Removes a link and destroys its keys. The other region keeps its replicas."""
         return self._run(lambda client: client.remove_region_link(peer_region=peer_region, timeout=timeout), timeout)
 
-    def confirm_region_link(self, *, peer_region: str, timeout: float | None = None) -> admin.ConfirmRegionLinkResponse:
+    def confirm_region_link(
+        self, *, peer_region: str, before_applications: bool | None = None, timeout: float | None = None
+    ) -> admin.ConfirmRegionLinkResponse:
         """Resumes a link that is held after a restore or recovery."""
-        return self._run(lambda client: client.confirm_region_link(peer_region=peer_region, timeout=timeout), timeout)
+        return self._run(
+            lambda client: client.confirm_region_link(
+                peer_region=peer_region, before_applications=before_applications, timeout=timeout
+            ),
+            timeout,
+        )
 
     def list_region_links(self, *, timeout: float | None = None) -> admin.ListRegionLinksResponse:
         """Lists the links to other regions, with their state and lag."""
@@ -1571,6 +1580,10 @@ class SyncOperations(BlockingMethods[Operations]):
     def stop_archive(self, *, timeout: float | None = None) -> admin.StopArchiveResponse:
         """Ends the archive, once no node has the `[archive]` setting any more."""
         return self._run(lambda client: client.stop_archive(timeout=timeout), timeout)
+
+    def acknowledge_fork(self, *, timeout: float | None = None) -> admin.AcknowledgeForkResponse:
+        """Ends the warning about lost writes or a copy of the region."""
+        return self._run(lambda client: client.acknowledge_fork(timeout=timeout), timeout)
 
     def find_keys(self, *, references: Sequence[str], timeout: float | None = None) -> admin.FindKeysResponse:
         """Returns those of the named keys that exist in any account, with the ids of their materials."""

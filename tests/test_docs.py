@@ -120,7 +120,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
     pages = "\n".join(
         (ROOT / f"docs/operate/{name}.md").read_text()
-        for name in ("runbook", "install", "backups", "restore", "take-back", "seals", "upgrade")
+        for name in ("runbook", "install", "backups", "restore", "take-back", "failback", "seals", "upgrade")
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|\n]+)", scripts, re.MULTILINE)
@@ -134,6 +134,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 NOT_ON_THE_SITE = {
     "backups": {"Losing a region"},  # It needs two regions: runbook/test_lost_region.py.
+    "failback": {"After a restore", "After a power cut"},  # Likewise: runbook/test_failback.py.
     "install": {"Packages", "Without the package", "In a container"},  # Builds: cli/test_packaging.py, integrations/.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
 }

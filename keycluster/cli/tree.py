@@ -48,6 +48,7 @@ MODULES: Final = {
     "region.node_commands": ("node", "region"),
     "backup.backup_commands": ("backup", "recovery-key", "region"),
     "backup.confirm_restore": ("region",),
+    "backup.compare_command": ("region",),
     "backup.take_back.command": ("key",),
     "backup.archive_commands": ("region",),
     "region.admin_commands": ("access-key", "account", "node", "region", "status"),

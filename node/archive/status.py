@@ -64,9 +64,9 @@ def archive_warnings(state: StateReader, condition: ArchiverCondition | None) ->
     archive, region = load_archive(state), load_region(state)
     if region is not None and region.contested_timeline:
         yield (
-            f"the archive's timeline {region.contested_timeline} has writes that this region lacks: it was rolled back, "
-            "or a copy has run. Repeat lost revocations, look for lost keys with `keycluster key take-back`, and then "
-            "run `keycluster region archive acknowledge`"
+            f"the archive's timeline {region.contested_timeline} has writes that this region lacks: it was rolled "
+            "back, or a copy has run. Repeat lost revocations, look for lost keys with `keycluster key take-back`, and "
+            "then run `keycluster region archive acknowledge`"
         )
     if condition is None:
         if archive is not None:

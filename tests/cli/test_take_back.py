@@ -17,6 +17,7 @@ from keycluster.cli.backup import backup_commands
 from keycluster.cli.backup.take_back import command
 from keycluster.cli.backup.take_back.lost_keys import LostKey
 from keycluster.cluster.crypto.token import generation_of
+from keycluster.node.archive import rollback
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.system.environment import real_environment
@@ -150,7 +151,7 @@ async def test_deleted_keys_come_back_under_load_and_another_domain_key(tmp_path
     assert {one["requestParameters"]["keyId"] for one in records if one["eventName"] == "TakeBackKey"} == {pair, key}
 
 
-async def test_both_sides_of_a_fork_decrypt(tmp_path):
+async def test_both_sides_of_a_fork_decrypt(tmp_path, monkeypatch):
     """The node's disk is rolled back. Only ordinary keys return, and only from this region's backups."""
     async with archived(tmp_path) as (patient, take_back):
         region = patient.region
@@ -167,6 +168,7 @@ async def test_both_sides_of_a_fork_decrypt(tmp_path):
         await region.stop("n0")
         shutil.rmtree(region.data("n0"))
         shutil.move(tmp_path / "before", region.data("n0"))
+        monkeypatch.setattr(rollback, "LOOK_S_MAX", 0)  # As if the store were slow, so that the region serves.
         await region.start("n0")
         async with client_of(region, "n0") as client:
             blobs.append(await encrypted_after_rotation(region, client, key))

@@ -77,7 +77,7 @@ TEXTS = {
 }
 """Maps each text file argument to a command line that succeeds, and the file."""
 OTHERS = {
-    "read like --endpoints (tests/region/test_failover.py)": {"--failover-endpoints"},
+    "read like --endpoints (tests/region/test_failover.py)": {"--failover-endpoints", "region compare FILE"},
     "read like --endpoints (tests/region/test_multi_region_clients.py)": {"--fallback-endpoints"},
     "the user's bytes, which are read unchanged": {
         "data encrypt --in", "data encrypt-file FROM", "data decrypt-file FROM", "data sign --in",
@@ -85,7 +85,7 @@ OTHERS = {
     },
     "Keycluster's own binary files and directories, which are only read": {
         "--dir", "region restore BACKUP", "hsm log --data", "audit query PLACE", "audit verify PLACE",
-        "audit serve PLACE", "key take-back BACKUP",
+        "audit serve PLACE", "key take-back BACKUP", "region compare --trail",
         "audit usage PLACE", "region confirm-restore --trail", "test simulate --before", "backup verify FILE",
     },
     "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {

@@ -46,7 +46,14 @@ GRANTED = {
 }
 WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica", "ReadmitReplica"}
 """Writes that need a linked region. test_replica_commands.py replays a drop."""
-FORGOTTEN_BY_A_RESTORE = {"ReleaseKeyMaterial", "StopArchive", "SetPublicAddress", "DeletePublicAddress", "TakeBackKey"}
+FORGOTTEN_BY_A_RESTORE = {
+    "ReleaseKeyMaterial",
+    "StopArchive",
+    "SetPublicAddress",
+    "DeletePublicAddress",
+    "TakeBackKey",
+    "AcknowledgeFork",
+}
 """None is replayed: a restored region begins its own archive, has no public address, and no record has key material."""
 
 

@@ -14,6 +14,7 @@ from keycluster.node.audit_tools.checking.coverage import Gap
 from keycluster.node.audit_tools.replay.lockouts import WRITES_NAMED_MAX, Lockout, find_lockouts
 from keycluster.node.audit_tools.replay.lost_material import find_lost_material
 from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
+from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
 TARGET_CHARACTERS_MAX: Final = 80
@@ -193,7 +194,7 @@ def _event_ids(writes: Sequence[Write]) -> list[str]:
 
 
 def _row(write: Write) -> list[str]:
-    event, target = write.record.event, _target(write)
+    event, target = write.record.event, target_of(write.record)
     cells = [
         _time(write.first.time),
         event.recipient_account_id,
@@ -215,7 +216,7 @@ def _as_json(write: Write) -> dict[str, Any]:
         "Account": event.recipient_account_id,
         "Caller": event.user_identity.name or None,
         "Operation": event.operation,
-        "Target": _target(write) or None,
+        "Target": target_of(write.record) or None,
         "Parameters": write.record.parameters,
         "UniqueIds": {one.arn: one.id for one in event.chain.unique_ids},
         "Effect": write.effect.value,
@@ -226,9 +227,9 @@ def _as_json(write: Write) -> dict[str, Any]:
     }
 
 
-def _target(write: Write) -> str:
-    named = (write.record.parameters.get(name) for name in TARGETS)
-    key = str(write.record.parameters.get("targetKeyId") or write.record.event.key).rpartition("/")[2]
+def target_of(record: WriteRecord) -> str:
+    named = (record.parameters.get(name) for name in TARGETS)
+    key = str(record.parameters.get("targetKeyId") or record.event.key).rpartition("/")[2]
     return " ".join(name for name in (key, *named) if isinstance(name, str) and name)
 
 

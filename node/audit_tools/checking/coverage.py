@@ -15,6 +15,7 @@ from keycluster.node.audit_tools.checking.trail import AFTER_RESTORE, check_trai
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.config import DELIVER_SECONDS_DEFAULT, DIGEST_SECONDS_MAX
 
+UNDELIVERED: Final = "the nodes may not have delivered their last records"
 SPOOLED: Final = timedelta(seconds=DELIVER_SECONDS_DEFAULT)
 """Allowance for records still in spools: when the last file was delivered, other nodes may have held undelivered
 records up to this old."""
@@ -77,7 +78,7 @@ def check_coverage(
     last_minute = until.replace(second=0, microsecond=0)
     times = filter(None, map(time_of, [*coverage.verified, *coverage.unsigned]))
     delivered = max((time for time in times if time < last_minute), default=since)
-    gaps = [Gap(delivered - SPOOLED, until, "the nodes may not have delivered their last records")]
+    gaps = [Gap(delivered - SPOOLED, until, UNDELIVERED)]
     for lost in report.lost:
         gaps.append(Gap((lost.delivered or since) - SPOOLED, lost.removed, f"{lost.node} was lost with its spool"))
     removals = check_notes(files.notes, keys)

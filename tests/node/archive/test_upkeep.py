@@ -34,7 +34,9 @@ async def roll_back(scene, node, files):
     for path in await stopped(node):
         node.disk.remove(path)
     node.disk.fill(files)
+    scene.store.outage = Outage.HANGS  # Otherwise it would wait for a confirmation: test_rollback.py.
     await scene.restart(node)
+    scene.store.outage = None
 
 
 async def quiet_node(scene):
@@ -182,6 +184,10 @@ def test_a_rolled_back_disk_begins_a_new_timeline(segments):
         await soon(lambda: scene.archive.timeline != original)
         await assert_no_gap(scene)
         assert {name: one for name, one in scene.store.objects.items() if original in name} == objects
+        await scene.restart(node)
+        assert "has writes that this region lacks" in (await scene.warnings(node))[0]
+        await scene.client.acknowledge_fork()
+        assert await scene.warnings(node) == []
         scene.region.checks.failures.clear()  # They rightly report that the node has lost entries.
 
     play(body, shape=ALONE)

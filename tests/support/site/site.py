@@ -221,7 +221,7 @@ class Site:
             for host in "bc":
                 step.again(self.add(host))
             step(first, [*ACCESS_KEY, *self.shares])
-            assert self.is_refused("billing.json")
+            assert "isn't ready" in self.desk.run("! keycluster alias list --endpoints billing.json --timeout 2")
             self._join_both(step, step(first, [("[y/N] ", "y")]))
             step(first)
         self.fetch_endpoints(first)

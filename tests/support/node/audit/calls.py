@@ -341,6 +341,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "RecordBackup": _stored_backup,
     "ReleaseKeyMaterial": _fixed(),
     "StopArchive": _fixed(),
+    "AcknowledgeFork": _fixed(),
     "FindKeys": _fixed(References=["alias/store"]),
     "TakeBackKey": _fixed(
         KeyId="1234abcd-12ab-34cd-56ef-1234567890ab",

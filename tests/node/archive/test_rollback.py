@@ -1,0 +1,60 @@
+"""A region whose disks were all rolled back serves no application, if its archive proves that. Simulated machines."""
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.region.records import load_region
+from keycluster.node.archive import segment
+from tests.support.node.archive_scene import play, soon
+
+pytestmark = pytest.mark.slow
+
+
+async def cold_start(scene, disks=None):
+    """Returns whether any node has served without the hold."""
+    nodes, holds = list(scene.region.nodes.values()), {}
+    for node in nodes:
+        node.crash()
+    for node in nodes:
+        await node.is_gone()
+        if disks is not None:
+            for path in node.disk.files():
+                node.disk.remove(path)
+            node.disk.fill(disks[node])
+    for node in nodes:
+        scene.region.start_now(node)
+    with trio.fail_after(30):
+        while len(holds) < len(nodes):
+            for node in filter(lambda one: one.serves, nodes):
+                holds.setdefault(node, load_region(node.running.member.consensus.view).held_before)
+            await trio.sleep(0.001)
+    return not all(holds.values())
+
+
+@pytest.mark.parametrize("is_forged", [False, True])
+def test_only_the_regions_own_segments_stop_it(is_forged, monkeypatch):
+    async def body(scene):
+        await scene.caught_up()
+        disks, timeline = {node: node.disk.files() for node in scene.region.up()}, scene.archive.timeline
+        with monkeypatch.context() as patch:
+            if is_forged:
+                patch.setattr(segment, "MAC_LABEL", b"without the key")
+            for _ in range(3):
+                await scene.caught_up()
+        assert await cold_start(scene, disks) == is_forged
+        await soon(lambda: scene.archive.timeline != timeline and scene.archive.chain)
+        assert bool(load_region(scene.region.view()).contested_timeline) == is_forged
+        scene.region.checks.failures.clear()  # They rightly report that the nodes have lost entries.
+
+    play(body)
+
+
+def test_a_node_that_has_only_missed_writes_stops_nothing():
+    async def body(scene):
+        next(iter(scene.region.up())).crash()
+        for _ in range(3):
+            await scene.caught_up()
+        assert await cold_start(scene)
+        await scene.caught_up()
+
+    play(body)
