@@ -35,7 +35,7 @@ from keycluster.node.consensus.table_watcher import TableWatcher
 
 SNAPSHOT_EVERY_NS: Final = DAY
 DOUBT_EVERY_S: Final = 3_600.0
-"""The minimum interval between snapshots that replace doubtful ones. A diverged node causes doubt at each restart."""
+"""The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
 CHECK_EVERY_S: Final = 300.0
 REREAD_S_MAX: Final = 10.0
 PRUNE_EVERY_S: Final = 3_600.0
@@ -197,16 +197,12 @@ class Archiver:
         return LOOK_EVERY_S
 
     def _is_snapshot_due(self, chain: ArchiveChain) -> bool:
-        if (diverged := self._diverged_upto()) is not None:
-            self._doubt(diverged)  # A member with a wrong state may have written the snapshot, or later digests.
+        # A member with a wrong state may have written the snapshot, or the digests of later segments.
+        diverged, now = self._diverged_upto(), trio.current_time()
+        if diverged is not None and diverged > self._doubtful_upto and now - self._doubted_at >= DOUBT_EVERY_S:
+            self._doubtful_upto, self._doubted_at = diverged, now
         age = abs(applied_time(self._consensus.view) - chain.snapshot.time)
         return chain.snapshot.index <= self._doubtful_upto or age >= SNAPSHOT_EVERY_NS
-
-    def _doubt(self, index: LogIndex) -> None:
-        """Asks for a snapshot beyond `index`."""
-        now = trio.current_time()
-        if index > self._doubtful_upto and now - self._doubted_at >= DOUBT_EVERY_S:
-            self._doubtful_upto, self._doubted_at = index, now
 
     def _needs_configuration(self) -> bool:
         """Any node starts the archive. If the nodes' settings differ, the leader's apply."""
@@ -246,7 +242,6 @@ class Archiver:
         await self._check_encryption(archive, chain, self._checker.encryption_keys if is_leader else set())
         self._failure, self._check_at, self._rereads = None, now + CHECK_EVERY_S, False
         self._checked_snapshot = chain.snapshot.id
-        self._repair_backoff.reset()
         if is_leader and now >= self._prune_at:
             self._prune_at = now + PRUNE_EVERY_S
             await self._prune(archive, chain)
@@ -263,7 +258,10 @@ class Archiver:
         own = {key for key in current | known if find_key(view, key)}
         self._own_key = min(own, default=None)
         if own and not own & current:  # The bucket's setting was corrected, but the chain still needs older objects.
-            self._doubt(chain.end)
+            self._doubtful_upto = max(self._doubtful_upto, chain.end)
+            self._snapshot_at = trio.current_time() + self._repair_backoff.take()
+        else:
+            self._repair_backoff.reset()
 
     async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
         """Begins a new chain. Another node only reports the fault, because its own view of the store may be wrong."""

@@ -17,7 +17,8 @@ from keycluster.cluster.types import SECOND, ClusterTime, LogIndex
 
 SNAPSHOTS: Final = "snapshots/"
 CHANGES: Final = "changes/"
-SUFFIXES: Final = (".kcpart", ".kcchanges")
+SEGMENT_SUFFIX: Final = ".kcchanges"
+SUFFIXES: Final = (".kcpart", SEGMENT_SUFFIX)
 SHARD_ENTRIES: Final = 10_000
 """The log indexes of one subdirectory of segments, which keeps each listing of a directory short."""
 ID_BYTES: Final = 8

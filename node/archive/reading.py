@@ -136,7 +136,9 @@ async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
         if found is None:
             raise BackupRefused("it was deleted while the archive was read")
         return found.content
-    raise BackupRefused(f"it is damaged: the store returns other objects, but for this one only {failure}")
+    raise BackupRefused(
+        f"it is damaged, or its key or tier is unavailable: the store returns others, but here {failure}"
+    )
 
 
 async def _can_read_another(timeline: Timeline, name: str) -> bool:

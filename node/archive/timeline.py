@@ -6,7 +6,9 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.environment import ObjectStore
+import trio
+
+from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed
 from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.types import LogIndex
 from keycluster.node.archive import names
@@ -14,6 +16,7 @@ from keycluster.node.archive.names import CHANGES, SNAPSHOTS, SnapshotPart
 from keycluster.node.archive.segment import ENTRIES_MAX
 
 PAGE_NAMES: Final = 1_000
+REQUESTS_IN_FLIGHT: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,21 @@ class Timeline:
 
     async def encryption_keys(self, objects: Iterable[str]) -> set[str]:
         """Returns the KMS keys with which the store has encrypted these objects."""
-        return {key for name in objects if (key := await self.store.encryption_key(self.prefix + name))}
+        left, keys, failures = iter(objects), set[str | None](), list[ObjectStoreFailed]()
+
+        async def ask() -> None:
+            try:
+                for name in left:
+                    keys.add(await self.store.encryption_key(self.prefix + name))
+            except ObjectStoreFailed as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(REQUESTS_IN_FLIGHT):
+                nursery.start_soon(ask)
+        if failures:
+            raise failures[0]
+        return set(filter(None, keys))
 
     async def _pages(self, directory: str, after: str) -> AsyncGenerator[list[str], None]:
         while page := await self.first_names(directory, after=after, count=PAGE_NAMES):

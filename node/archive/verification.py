@@ -35,7 +35,7 @@ class TimelineReport:
     ranges: list[RestorableRange] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     encryption_keys: set[str] = field(default_factory=set)
-    """The KMS keys with which the store has encrypted the newest snapshot, and the last segment after it."""
+    """The KMS keys with which the store has encrypted the newest snapshot, and the segments after it."""
 
 
 async def verify_timeline(
@@ -65,9 +65,9 @@ async def verify_timeline(
     report.newest = heads[-1][1]
     times, named = await _read_segments(timeline, segments, report, progress)
     intact = [segment for segment in segments if segment in times]
-    first_part = next(listed.parts[0] for listed in complete if listed.snapshot == heads[-1][0])
-    last = (names.segment_name(one) for one in intact[-1:] if one.last > first_part.snapshot.index)
-    report.encryption_keys = await timeline.encryption_keys([names.part_name(first_part), *last])
+    newest = next(listed for listed in complete if listed.snapshot == heads[-1][0])
+    later = (names.segment_name(one) for one in intact if one.last > newest.snapshot.index)
+    report.encryption_keys = await timeline.encryption_keys([*map(names.part_name, newest.parts), *later])
     for snapshot, head in heads:
         if report.ranges and snapshot.follows > report.ranges[-1].last:
             report.problems.append(f"the entries after index {report.ranges[-1].last} can't be restored")

@@ -42,13 +42,18 @@ class FirstVersions(S3Bucket):
                     self._first[version.name] = version
         self._names = sorted(self._first)
 
-    async def hides_any(self, suffixes: tuple[str, ...]) -> bool:
+    async def hides_any(self, suffixes: tuple[str, ...], *, after: str = "") -> bool:
         """Whether an object whose name has such an ending was deleted or overwritten, and is still there."""
-        async with aclosing(self._versions()) as versions:
+        async with aclosing(self._versions(after)) as versions:
             async for version in versions:
-                if version.is_hidden and version.name.endswith(suffixes):
+                if version.is_hidden and version.name > after and version.name.endswith(suffixes):
                     return True
         return False
+
+    async def is_versioned(self, name: str) -> bool:
+        """Whether an existing object has a version id. That needs no permission for versions."""
+        headers, _ = await self._client.run(partial(self._client.get, "HEAD", name, {}))
+        return headers.get("x-amz-version-id", "null") != "null"
 
     async def folders(self, prefix: str) -> Sequence[str]:
         below = (name.removeprefix(prefix) for name in self._names if name.startswith(prefix))
@@ -67,9 +72,9 @@ class FirstVersions(S3Bucket):
         )
         return headers.get(KEY_HEADER)
 
-    async def _versions(self) -> AsyncGenerator[_Version, None]:
+    async def _versions(self, after: str = "") -> AsyncGenerator[_Version, None]:
         prefix = f"{self._bucket.prefix}/".lstrip("/")
-        marker, used = ("", ""), set[tuple[str, str]]()
+        marker, used = (after and prefix + after, ""), set[tuple[str, str]]()
         while marker not in used:
             used.add(marker)
             page = await self._page(prefix, *marker)

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -15,8 +14,9 @@ import trio
 from keycluster import errors
 from keycluster.cli.backup import backup_commands
 from keycluster.cli.backup.take_back import command
-from keycluster.cli.backup.take_back.lost_keys import LostKey
+from keycluster.cli.backup.take_back.lost_keys import KeyCopy, LostKey
 from keycluster.cluster.crypto.token import generation_of
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
 from keycluster.node.archive import rollback
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -192,6 +192,8 @@ async def test_both_sides_of_a_fork_decrypt(tmp_path, monkeypatch):
         max(tmp_path.glob(f"archive/*/{parent}/changes/*/*")).write_bytes(b"rotten")
         await patient.run(take_back, status=1)
         assert "not checked" in patient.errors
+        await patient.run(f"{take_back} {key}", status=1)
+        await patient.run(f"{take_back} {key} --partial")
     (tmp_path / "other").mkdir()
     async with patient_region(tmp_path / "other") as namesake:
         for line in (take_back, from_file):
@@ -199,6 +201,10 @@ async def test_both_sides_of_a_fork_decrypt(tmp_path, monkeypatch):
             assert "another region" in namesake.errors
 
 
-def test_a_key_in_hsms_is_refused():
-    copy = SimpleNamespace(time=0, key=SimpleNamespace(custom_key_store_id="cks-1234567890abcdef0"))
-    assert "HSM backup" in LostKey(exists=False, copies=[copy]).refusal(has_default_policy=False)
+@pytest.mark.parametrize(
+    ("fields", "remedy"), [({"custom_key_store_id": "cks-1"}, "HSM backup"), ({"policy": POLICY}, "name one")]
+)
+def test_a_key_in_hsms_and_a_disputed_policy_are_refused(fields, remedy):
+    keys = (KeyRecord("id", TENANT, 0, KeyState.ENABLED, (), **given) for given in ({}, fields))
+    copies = [KeyCopy(key, None, time, f"timeline {time}", None) for time, key in enumerate(keys)]
+    assert remedy in LostKey(exists=False, copies=copies).refusal(has_default_policy=False)

@@ -78,7 +78,7 @@ async def test_damage_and_a_wipe_and_then_a_restore(s3, bucket, tmp_path, monkey
     with ArchivedRegion(tmp_path / "new", None) as new:
         new.prepare(FIRST)
         restore = ("region", "restore", place, *new.config(FIRST), "--endpoints", str(new.endpoints), *new.shares)
-        async with patient_region(tmp_path, adjust=adjust, name="on-prem-1") as old:
+        async with patient_region(tmp_path, adjust=adjust, name="on-prem-1", seconds_max=1_000) as old:
             await old.run(f"recovery-key create --shares 1/1 --shares-to {new.folder}/shares")
             async with client_of(old.region, "n0") as client:
                 await until_archived(client)
@@ -90,9 +90,13 @@ async def test_damage_and_a_wipe_and_then_a_restore(s3, bucket, tmp_path, monkey
             await old.region.kill("n0")
             assert "is whole" in new.run("backup", "verify", place)
 
-            damaged = [name for name in names(s3, bucket) if name.endswith(".kcchanges")][1_005]
+            *_, damaged, _, last = (name for name in names(s3, bucket) if name.endswith(".kcchanges"))
+            if bucket == "locked":
+                s3.delete_object(Bucket=bucket, Key=last)
+                assert "--hidden-versions" in new.run(*restore, status=1)
             s3.put_object(Bucket=bucket, Key=damaged, Body=b"", ContentMD5="1B2M2Y8AsgTpgAmY7PhCfg==")
-            assert damaged.rpartition("/")[2] in new.run(*restore, status=1)
+            await old.run(f"backup verify {place}", status=1)
+            assert damaged.rpartition("/")[2] in old.output
             for name in names(s3, bucket):
                 s3.delete_object(Bucket=bucket, Key=name)
             assert ("--hidden-versions" in new.run(*restore, status=1)) == (bucket == "locked")

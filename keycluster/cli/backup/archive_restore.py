@@ -13,6 +13,7 @@ import trio
 
 from keycluster.cli.backup.archive_access import reading
 from keycluster.cli.backup.destinations import ObjectsUnusable
+from keycluster.cli.backup.hidden_versions import hidden_end
 from keycluster.cli.common.output import CommandFailed, printable, when
 from keycluster.cli.common.progress import file_progress
 from keycluster.cluster.environment import Environment
@@ -49,6 +50,8 @@ class ArchiveRestore:
             self.plan = planned(self._timeline, options.until or Until(), folder / "point.kcbackup", environment)
         if self.plan.falls_short and not options.partial:
             raise self._stopped_short(f"index {self.plan.path.end}", self.plan.obstacle)
+        if not options.partial and (hidden := hidden_end(self._timeline, options)) is not None:
+            raise self._stopped_short(f"index {self.plan.path.end}", hidden)
 
     @contextmanager
     def opened(self, key: OpenRecoveryKey) -> Iterator[OpenedBackup]:

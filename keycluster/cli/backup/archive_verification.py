@@ -11,6 +11,7 @@ import trio
 from keycluster.cli.backup.archive_access import reading, scratch_directory
 from keycluster.cli.backup.archive_restore import authenticated, counting, planned, point_of, replayed
 from keycluster.cli.backup.destinations import ObjectsUnusable
+from keycluster.cli.backup.hidden_versions import hidden_end
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 from keycluster.cluster.environment import Environment
@@ -39,6 +40,7 @@ def verify_archive(
     for timeline in timelines:
         with reading(timeline):
             report = _checked(timeline, environment)
+            report.problems += filter(None, [hidden_end(timeline, options)])
             rehearsal = _rehearsed(timeline, report, options, environment) if options.open and report.newest else None
         results.append(_result(timeline, report) | {"Rehearsal": rehearsal and rehearsal[0]})
         lines += [*_lines(timeline, report), *([] if rehearsal is None else [rehearsal[1]])]

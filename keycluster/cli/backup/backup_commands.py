@@ -215,6 +215,10 @@ def _is_own_key(options: argparse.Namespace, key: str) -> bool:
     return bool(with_client(options, lambda client: client.find_keys(references=[key], timeout=options.timeout)).keys)
 
 
+def _left_unchecked(key: str) -> bool:
+    raise CommandFailed(f"it uses {key}, and only --record asks the region")
+
+
 async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, output: Output) -> None:
     from keycluster.cli.common.file_kinds import FileKind
     from keycluster.cli.common.files import written
@@ -297,10 +301,10 @@ def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
             file = read_backup(path, name)
             if options.open:
                 _open_all(file, name, options)
+    if not isinstance(place, Path):
+        is_own_key = partial(_is_own_key, options) if options.record else _left_unchecked
+        BucketDestination(replace(place, prefix=""), is_own_key=is_own_key).check_encryption(place.prefix)
     if options.record:
-        if not isinstance(place, Path):
-            bucket = BucketDestination(replace(place, prefix=""), is_own_key=partial(_is_own_key, options))
-            bucket.check_encryption(place.prefix)
         _record(file.head, options)
     proven = "whole, authentic, and opens with these shares" if options.open else "whole"
     _report(file.head, name, output, f"{name} is {proven}: a backup of region {file.head.region}")

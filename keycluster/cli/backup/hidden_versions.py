@@ -1,16 +1,22 @@
 """Points to --hidden-versions when a bucket still has the objects that a command misses."""
 
 import argparse
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from keycluster.cli.backup.destinations import SUFFIX, ObjectsUnusable
+from keycluster.cli.common.output import printable
+from keycluster.cli.common.trail_files import parse_place
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed
-from keycluster.node.archive.names import SUFFIXES
+from keycluster.node.archive import names
+
+if TYPE_CHECKING:
+    from keycluster.node.archive.timeline import Timeline
 
 SEARCH_S_MAX: Final = 20.0
 
@@ -25,12 +31,38 @@ def pointing_to_hidden_versions(place: Path | Bucket, options: argparse.Namespac
         raise
 
 
+def hidden_end(timeline: "Timeline", options: argparse.Namespace) -> str | None:
+    """Returns a line if a bucket hides the timeline's last segments. The rest would pass for a whole timeline."""
+    if options.hidden_versions or not isinstance(place := parse_place(str(timeline)), Bucket):
+        return None
+    try:
+        is_hidden = trio.run(_is_end_hidden, timeline, place)
+    except ObjectStoreFailed as error:
+        print(printable(f"warning: not checked: whether the end of {timeline} was deleted ({error})"), file=sys.stderr)
+        return None
+    return "its last segments were deleted" if is_hidden else None
+
+
+async def _is_end_hidden(timeline: "Timeline", bucket: Bucket) -> bool:
+    """Pruning deletes nothing beyond the newest snapshot."""
+    from keycluster.node.system.bucket_versions import FirstVersions
+
+    versions, snapshots = FirstVersions(bucket), await timeline.snapshots()
+    if not snapshots:
+        return False
+    index = snapshots[-1].snapshot.index
+    visible = [names.segment_name(one) for one in await timeline.segments(beyond=index)]
+    if not await versions.is_versioned(max(visible, default=names.part_name(snapshots[-1].parts[0]))):
+        return False
+    return await versions.hides_any((names.SEGMENT_SUFFIX,), after=max(visible, default=names.segments_from(index + 1)))
+
+
 async def _advice(bucket: Bucket) -> str | None:
     from keycluster.node.system.bucket_versions import FirstVersions
 
     try:
         with trio.fail_after(SEARCH_S_MAX):
-            has_hidden = await FirstVersions(bucket).hides_any(SUFFIXES)
+            has_hidden = await FirstVersions(bucket).hides_any(names.SUFFIXES)
     except (ObjectStoreFailed, trio.TooSlowError) as error:
         unchecked = f"not checked: {str(error) or 'there are too many objects'}"
         return f"if the bucket keeps versions ({unchecked}), --hidden-versions reads deleted and overwritten objects"

@@ -118,10 +118,10 @@ async def _impatient() -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def patient_region(
-    folder: Path, *, azs: str = "a", adjust=lambda config: config, environments=None, name="us-east-1"
+    folder: Path, *, azs: str = "a", adjust=lambda config: config, environments=None, **options
 ) -> AsyncIterator[Patient]:
     """Yields a region of the newest version with a voter for each letter of `azs`, named n0, n1, …"""
-    async with region_in_process(folder, name) as region, _impatient():
+    async with region_in_process(folder, **options) as region, _impatient():
         region.has_config_files, region.environments = True, environments or {}
         region.adjust = lambda config: adjust(on_own_host(config))
         await region.found("n0", az=azs[0])

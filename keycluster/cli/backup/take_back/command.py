@@ -33,6 +33,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser.add_argument(
         "--recovery-key", metavar="ID", help="search the part of an archive that these shares open; default: the newest"
     )
+    parser.add_argument("--partial", action="store_true", help="bring keys back although parts weren't checked")
     parser.add_argument("--yes", action="store_true", help="don't ask after showing the policies")
     add_versions_option(parser)
     add_bucket_options(parser)

@@ -42,7 +42,6 @@ class LostKey:
 
     @property
     def newest(self) -> KeyCopy:
-        """The copy whose policy misses the fewest revocations."""
         return max(self.copies, key=lambda copy: copy.time)
 
     def refusal(self, *, has_default_policy: bool) -> str | None:
@@ -62,8 +61,15 @@ class LostKey:
                 "its material was imported: import it into a new key. Symmetric ciphertexts need the old key, so for "
                 "those restore a second region, and re-encrypt there"
             )
-        if key_manager(key) == "AWS" and not self.exists and not has_default_policy:
+        return None if self.exists or has_default_policy else self._policy_refusal()
+
+    def _policy_refusal(self) -> str | None:
+        if key_manager(self.newest.key) == "AWS":
             return "it was a service's managed key, whose policy lets nobody enable it: add --default-policy"
+        # Dates can't decide this: a drill's timeline may end last, with the policy from before a revocation.
+        last = {copy.source: (copy.key.policy, copy.key.tags) for copy in self.copies}
+        if len({*last.values()}) > 1:
+            return f"its policy or tags differ between {' and '.join(last)}: name one, or add --default-policy"
         return None
 
     def request(self, *, has_default_policy: bool) -> admin.TakeBackKeyRequest:

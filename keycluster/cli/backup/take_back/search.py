@@ -12,6 +12,7 @@ import trio
 from keycluster.cli.backup.archive_access import reading, scratch_directory, timelines_at
 from keycluster.cli.backup.archive_restore import counting, replayed
 from keycluster.cli.backup.destinations import ObjectsUnusable
+from keycluster.cli.backup.hidden_versions import hidden_end
 from keycluster.cli.backup.sources import open_state
 from keycluster.cli.backup.take_back.lost_keys import KeyCopy
 from keycluster.cli.common.output import CommandFailed, Output
@@ -80,8 +81,12 @@ class KeySearch:
         for timeline in own:
             with reading(timeline):
                 yield from self._in_timeline(timeline, key)
+            if (hidden := hidden_end(timeline, self._options)) is not None:
+                self.unchecked.append(f"{timeline}: {hidden}")
 
     def _in_backup(self, place: Path | Bucket, output: Output) -> Iterator[KeyCopy]:
+        if isinstance(place, Path) and not place.exists():
+            raise CommandFailed(f"{place}: no such file or directory")
         region = self._region.name if isinstance(place, Path) and place.is_dir() else None  # A file names its own.
         with reading(place), open_state(place, output, region=region, environment=self._environment) as source:
             if source.region != self._region.name:
@@ -119,7 +124,7 @@ class KeySearch:
         unread = [one for one in segments if one.last > oldest and not any(one.last in each for each in ranges)]
         if unread:
             self.unchecked.append(
-                f"{timeline}: the writes in {len(unread):,} segments, from index {unread[0].first} on"
+                f"{timeline}: the writes in {len(unread):,} segments, from index {unread[0].first} to {unread[-1].last}"
             )
         elif not ranges:
             self.unchecked.append(f"{timeline}: it has no usable snapshot")

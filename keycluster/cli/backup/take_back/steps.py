@@ -51,6 +51,9 @@ def take_back(options: argparse.Namespace, output: Output) -> None:
         if named - seen:
             hint = UNCHECKED_HINT if search.unchecked else None
             raise ObjectsUnusable(f"key {min(named - seen)} wasn't found in {place}; nothing was changed", hint=hint)
+        if named and search.unchecked and not options.partial:
+            message = "the unchecked parts may have later material, or a later policy; nothing was changed"
+            raise ObjectsUnusable(message, hint=f"add --partial to take back what was found. {UNCHECKED_HINT}")
         if named:
             _bring_back(lost, search.unchecked, options, output)
             return
@@ -110,9 +113,8 @@ def _list(lost: list[LostKey], unchecked: list[str], options: argparse.Namespace
     entries = [_entry(one, options) for one in lost]
     result = {"Keys": entries, "NotChecked": unchecked}
     if not entries:
-        output.result(
-            result, lines=[f"the region has every key and material that {'was checked' if unchecked else 'is there'}"]
-        )
+        scope = "that was checked" if unchecked else f"in {printable(options.backup)}"
+        output.result(result, lines=[f"the region has every key and material {scope}"])
         return
     rows = [
         [
@@ -175,13 +177,10 @@ def _bring_back(lost: list[LostKey], unchecked: list[str], options: argparse.Nam
 def _review(entries: list[dict[str, Any]], options: argparse.Namespace, output: Output) -> None:
     """Shows the policies before they apply: whoever one allows `kms:EnableKey` can use the key at once."""
     for entry in () if output.json else entries:
-        if entry["Policy"] is None:
-            print(f"{entry['KeyId']} returns with the default policy, so the IAM policies of {entry['Account']} decide")
-        else:
-            print(
-                f"{entry['KeyId']} returns with its policy of {when(entry['StateOf'])}, which may predate a revocation:"
-            )
-            print("\n".join(f"    {printable(line)}" for line in entry["Policy"].expandtabs(4).splitlines()))
+        which = f"its policy of {when(entry['StateOf'])}, which may predate a revocation"
+        print(f"{entry['KeyId']} returns with {'a new policy' if options.default_policy else which}:")
+        policy = entry["Policy"] or f"the default policy, so that the IAM policies of {entry['Account']} decide"
+        print("\n".join(f"    {printable(line)}" for line in policy.expandtabs(4).splitlines()))
     if options.yes or not entries:
         return
     if not output.json and sys.stdin is not None and sys.stdin.isatty():
