@@ -59,8 +59,8 @@ def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
     content = json.loads(Path(application).read_text())
     content["regions"] = json.loads(machines.endpoints.read_text())["regions"]
     Path(application).write_text(json.dumps(content))
-    refused = machines.run("decrypt", "--endpoints", application, given=sealed.encode(), status=1)
-    assert "UnrecognizedClientException" in refused
+    refused = machines.run("decrypt", "--endpoints", application, "--timeout", "2", given=sealed.encode(), status=1)
+    assert "isn't ready for applications" in refused
     machines.run("confirm-restore")
     assert machines.run("decrypt", "--endpoints", application, given=sealed.encode()) == "made before the fire"
     assert key in machines.run("key", "list", "--endpoints", application)

@@ -164,3 +164,38 @@ async def test_a_key_whose_reports_are_void_delays_no_other_key(tmp_path, monkey
         await until(lambda: "void" in node.member.warnings(), seconds_max=UNTIL_S)
         await rotated(east, good)
         await replicated(east, west)
+        await west.confirm_region_link(peer_region=EAST)
+        await until_state(regions[1], EAST, LinkState.ACTIVE)
+
+
+async def test_unknown_material_is_invalid_only_after_a_comparison(tmp_path):
+    """A broken link ends the comparison, and so does a restart. Known material always decrypts."""
+
+    async def expect(error, behind):
+        async with operator_of(east) as client:
+
+            async def is_reported():
+                return (await client.list_nodes()).may_be_behind == behind
+
+            await until(is_reported, every=0.05)
+            assert (await client.decrypt(ciphertext_blob=blob)).plaintext == b"data"
+            with pytest.raises(error):
+                await client.decrypt(ciphertext_blob=blob.replace(material, bytes(16)), timeout=1)
+
+    retryable = errors.KeyUnavailableException, errors.DeadlineExceeded
+    async with linked_regions(tmp_path) as (east, west):
+        async with operator_of(east) as near, operator_of(west) as far:
+            key = await replicated(near, far)
+            blob, material = (
+                (await near.encrypt(key_id=key, plaintext=b"data")).ciphertext_blob,
+                east.stored("n0", key).current.id,
+            )
+        await expect(errors.InvalidCiphertextException, None)
+        await west.kill("n0")
+        await expect(retryable, (WEST,))
+        await west.start("n0")
+        await expect(errors.InvalidCiphertextException, None)
+        await east.kill("n0")
+        await west.kill("n0")
+        await east.start("n0")
+        await expect(retryable, (WEST,))
