@@ -32,7 +32,6 @@ from keycluster.cli.common.connection import region_names
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
-from keycluster.cli.common.readiness import check_ready, monitoring_url
 from keycluster.cli.common.recovery_shares import (
     CLEARED,
     ask_for_recovery_key,
@@ -43,7 +42,7 @@ from keycluster.cli.common.recovery_shares import (
 from keycluster.cli.common.users import Identity
 from keycluster.cli.region.setup import buckets, service
 from keycluster.cli.region.setup.checks import check_plan
-from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, given_key_files, join_failure, make_plan
+from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, join_failure, make_plan
 from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.cli.region.setup.restoring import (
     former_trail,
@@ -54,6 +53,7 @@ from keycluster.cli.region.setup.restoring import (
 )
 from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cli.region.setup.service import Users
+from keycluster.cli.region.setup.starting import approved_settings, given_settings, start_node
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
 from keycluster.cluster import features
 from keycluster.cluster.environment import Disk, Environment, bucket_variables
@@ -77,8 +77,6 @@ from keycluster.node.system.variables import FILE_NAME, FILE_VARIABLE
 CREATED_MARKER: Final = "node.created"
 """A file beside the configuration, so that it remains if the data directory's disk is missing."""
 _MARKER_TEXT: Final = b"This machine has a node. While this file exists, `keycluster setup` creates no other.\n"
-READY_S_MAX: Final = 120.0
-POLL_S: Final = 0.5
 
 
 def set_up(options: argparse.Namespace, output: Output) -> None:
@@ -147,8 +145,8 @@ class _Setup:
         if self._options.no_service:
             state = "stopped" if has_node else "prepared"
         else:
-            service.install_service(config, self._approved_settings(config), self._disk)
-            state = self._start(config) if has_node else "prepared"
+            service.install_service(config, approved_settings(config, self._options, self._dialogue), self._disk)
+            state = start_node(config, self._options, self._dialogue) if has_node else "prepared"
         self._report(output, config, state=state, is_new=is_new)
 
     def _check_operators_files(self) -> None:
@@ -258,7 +256,7 @@ class _Setup:
             )
         if plan.new_text is not None and not self._options.no_service:
             # First, so that no interruption leaves a stale one.
-            service.reset_drop_in(self._given_settings(), self._disk)
+            service.reset_drop_in(given_settings(self._options), self._disk)
         with self._users.as_node():
             self._write_seal_files(plan, files)
 
@@ -451,59 +449,6 @@ class _Setup:
             return region in region_names(self._endpoints)
         except CommandFailed:
             return False
-
-    # The service.
-
-    def _given_settings(self) -> list[str]:
-        """Returns the unit's lines for the paths in this run's options."""
-        data: Path | None = self._options.data
-        return service.path_settings([] if data is None else [data.absolute()], given_key_files(self._options))
-
-    def _approved_settings(self, config: NodeConfig) -> list[str]:
-        """Returns the lines to add to the unit. The node's user can edit the configuration, but not its own sandbox."""
-        missing = service.missing_settings(config)
-        given = self._given_settings() if missing else []
-        others = [line for line in missing if line not in given]
-        if not others:
-            return missing
-        needs = f"{self._path} needs these lines in the unit: {', '.join(others)}"
-        if self._dialogue.can_ask:
-            self._dialogue.tell(needs)
-            if self._dialogue.ask("Add them? (yes/no)", option="", default="no") == "yes":
-                return missing
-        self._dialogue.warn(f"{needs}. If the paths are yours, add them with `systemctl edit {service.UNIT}`")
-        return [line for line in missing if line in given]
-
-    def _start(self, config: NodeConfig) -> str:
-        """Returns `serving`, or `sealed` for a node that waits for its passphrase."""
-        service.start_service()
-        is_attended = all(seal.kind is SealKind.PASSPHRASE for seal in config.seal.each)
-        if is_attended and service.service_state() != "active":
-            return "sealed"
-        self._dialogue.tell("waiting for the service")
-        trio.run(self._wait_until_ready, config)
-        return "serving"
-
-    async def _wait_until_ready(self, config: NodeConfig) -> None:
-        hint = "`journalctl -u keycluster` has its log. Run the same command again to continue"
-        why = "it is starting"
-        with trio.move_on_after(READY_S_MAX):
-            while True:
-                await trio.sleep(POLL_S)  # First, because the state of an earlier run remains for a moment.
-                state = service.service_state()
-                if state == "failed":
-                    raise CommandFailed(f"the node failed to start: {service.last_log_line()}", hint=hint)
-                try:
-                    # A restored node without its certificate serves the operator, but isn't ready.
-                    if config.metrics is not None and not self._options.restore:
-                        check_ready(monitoring_url(config.metrics))
-                    if state == "active":
-                        return
-                except CommandFailed as failure:
-                    why = failure.message
-        ports = f"the other nodes must reach {config.peer.advertised}, and a majority of the voters must run"
-        hint += f". If that address is wrong, correct each `advertised` in {self._path}, and restart the service"
-        raise CommandFailed(f"the node doesn't serve after {READY_S_MAX:.0f} s ({why}): {ports}", hint=hint)
 
     def _report(self, output: Output, config: NodeConfig, *, state: str, is_new: bool) -> None:
         has_endpoints = self._has_endpoints(config.region)
