@@ -49,6 +49,7 @@ OPERATORS_READS = {
     "DescribeAccount",
     "ListAuditHeads",
     "ReadBackup",
+    "FindKeys",
     "DescribeRestore",
     "DescribeTime",
     "DescribeRotation",
@@ -206,7 +207,7 @@ def created_by(node, call: Call) -> list[str]:
             call.response["Role"]["Arn"],
             node.ask(node.root(OWNER), "DescribeKey", KeyId=alias)["KeyMetadata"]["Arn"],
         ]
-    return []
+    return [call.response["Arn"]] if call.answer.operation == "TakeBackKey" else []
 
 
 def check_form(name: str, prepared: Prepared, call: Call) -> None:

@@ -267,7 +267,7 @@ def test_a_restore_holds_an_access_key_that_fast_clocks_dated(machine):
     machine.ok(CreateAccessKey(new_access_key("AKIAFROMTHEFUTURE000", ACCOUNT)))
     jump(machine, -40 * DAY)
     machine.ok(restore(machine), caller=machine.region_speaks)
-    assert error_of(machine, caller_of(ACCOUNT, "AKIAFROMTHEFUTURE000")) == "UnrecognizedClientException"
+    assert error_of(machine, caller_of(ACCOUNT, "AKIAFROMTHEFUTURE000")) == "KeyUnavailableException"
 
 
 def test_an_unconfirmed_restore_postpones_the_correction(machine):
