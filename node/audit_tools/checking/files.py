@@ -52,6 +52,13 @@ class TrailFiles:
         """The latest time that any removal note claims, signed or not, by region."""
         return {note.region: note.until for note in sorted(self.notes, key=lambda note: note.until)}
 
+    def undated(self, prefix: str) -> list[str]:
+        """Lists a chain's files of 1970, whatever `since` is, and lets `read` find them. Raises OSError."""
+        found = {name: source for source in self._places for name in source.names([Span(f"{prefix}1970/")])}
+        for name, source in found.items():
+            self._sources.setdefault(name, (source,))
+        return sorted(found)
+
     def __contains__(self, name: str) -> bool:
         return name in self._sources
 

@@ -255,18 +255,18 @@ class _Check:
         """Reads the files dated just before the checked period, and at least the last `EARLIER_FILES`.
 
         A write that no call has audited is recorded later, with the time of the write. So its file can be dated before
-        the period although its predecessor in the chain is inside.
+        the period although its predecessor in the chain is inside. So is that of a node that has briefly lost the time.
         """
         prefix = f"AWSLogs/{chain.account}/CloudTrail/{chain.region}/"
         dated = ((time_of(name), name) for name in self._files.names if name.startswith(prefix))
         earlier = sorted(
             ((time, name) for time, name in dated if time is not None and time < self._since), reverse=True
         )
-        for number, (time, name) in enumerate(earlier):
-            if number < EARLIER_FILES or self._since - time <= DELIVERED_WITHIN:
-                with suppress(FileDamaged, FileTooLarge):
-                    content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
-                    yield from pieces_in(name, FileParts(partial(unpack_blocks, content)))[0]
+        count = max(EARLIER_FILES, sum(self._since - time <= DELIVERED_WITHIN for time, _ in earlier))
+        for name in (*(name for _, name in earlier[:count]), *self._files.undated(prefix)):
+            with suppress(FileDamaged, FileTooLarge):
+                content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
+                yield from pieces_in(name, FileParts(partial(unpack_blocks, content)))[0]
 
     def _read_log(self, region: str, name: str, expected: str | None) -> list[ChainSegment]:
         """Verifies a log file.

@@ -122,6 +122,17 @@ async def test_a_record_dated_long_before_the_period_breaks_nothing(trail, monke
     assert report.findings[0].problem == "record 2 of n3 is missing; files before the checked period may explain this"
 
 
+async def test_records_without_a_time_close_their_gap(trail):
+    """A node that has just lost its leader dates them 1970, so the listing for a period lacks their file."""
+    since = now_of(trail).replace(second=0, microsecond=0)
+    trail.deliver(1, node="n3")
+    trail.deliver(2, node="n3", age_s=trail.region.machine.time // SECOND, announce=False)
+    trail.deliver(1, node="n3")
+    files = TrailFiles([DirectorySource(trail.folder)], since=since.date())
+    keys = load_public_keys([to_pem(trail.key.public_key)])
+    assert check_trail(files, keys=keys, since=since, now=now_of(trail)).findings == []
+
+
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
