@@ -11,11 +11,19 @@ from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL, DeleteImportedKeyMaterial
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
-from keycluster.cluster.schema.multi_region.links import RemoveRegionLink, UpdateRegionLink, load_link
+from keycluster.cluster.schema.limits import DAY
+from keycluster.cluster.schema.multi_region.links import (
+    ConfirmRegionLink,
+    RemoveRegionLink,
+    UpdateRegionLink,
+    load_link,
+)
 from keycluster.cluster.schema.multi_region.records import is_restoring
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
+from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.state_machine.keys.imports import material_id_of
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.multi_region.problems import Cause, may_be_behind, problems_of
 from tests.support.cluster.related_regions import KEY, REGIONS, A, B, C, RelatedRegions, hand_over, replicate
 from tests.support.context_on_memory import ACCOUNT
@@ -27,6 +35,8 @@ DEMOTED = "rule 1: a message started a deletion although replicas remain"
 READMITTED = "rule 2: a dropped region got later material"
 TAKEN_OVER = "rule 2: a dropped region became the primary"
 FORGOTTEN = "rule 3: a replica was silently left out"
+WRITTEN_OFF = "rule 3: a lost replica counts as deleted"
+REFUSED = "rule 4: a link stays refused after its confirmation"
 PHANTOM = "rule 4: the primary lists a replica that doesn't exist"
 STUCK = "rule 4: a rotation waits silently"
 DIVERGED = "rule 4: a key silently lacks material"
@@ -37,12 +47,14 @@ CORRUPT = "rule 5: missing material reads as corruption"
 class History:
     """`violations` maps each broken rule to the steps until then."""
 
-    def __init__(self, seed, *, versions=(4, 4, 4), upgrades=False):
+    def __init__(self, seed, *, versions=(KNOWN.newest,) * 3, upgrades=False, faults=()):
+        """`faults` names further actions: "jump_clocks", "roll_back" or "roll_back_unnoticed"."""
         self.rng = rng = random.Random(seed)
         self.is_imported = seed % 3 == 0
         kind = {"is_imported": True, "backing": NO_BACKING_KEY} if self.is_imported else {}
         self.regions = RelatedRegions(versions=versions, **kind)
-        self.upgrades = upgrades
+        self.upgrades, self.faults = upgrades, faults
+        self.scheduled = set()  # Regions in which a caller has scheduled the deletion.
         self.violations, self.steps, self.in_flight = {}, [], []
         self.used = set()  # Materials that an enabled key has had as its current one.
         self.discarded = set()  # Pending materials that a caller has deleted at a primary.
@@ -60,6 +72,7 @@ class History:
         self.actions = (
             common * 2 + [self.import_known] * 3 * self.is_imported + rng.sample(rare, rng.randint(3, len(rare)))
         )
+        self.actions += [getattr(self, fault) for fault in faults]
 
     def run(self):
         if self.is_imported:
@@ -96,6 +109,8 @@ class History:
     def succeeds(self, name, body):
         code = self.regions[name].apply(body).error_code
         self.steps.append(f"  {name}: {body!r:.90} {code or 'ok'}")
+        if code is None and isinstance(body, ScheduleKeyDeletion):
+            self.scheduled.add(name)
         return code is None
 
     # Observations
@@ -143,6 +158,8 @@ class History:
             was, now = before.multi_region, after.multi_region
             if after.deletion_at and not before.deletion_at and not was.config.handover:
                 self.check(self.left.issuperset(was.others), DELETION if now.is_primary else DEMOTED)
+            if now.roster and now.roster.entry(sent.sender).stage is Stage.GONE:
+                self.check(sent.sender in self.left, WRITTEN_OFF)
             self.check(not (was.is_primary and now.config.primary in self.drops[name]), TAKEN_OVER)
         self.note_use()
         return response
@@ -219,9 +236,33 @@ class History:
     def delete(self, name, _=None):
         if name not in self.regions.primaries():
             self.succeeds(name, ScheduleKeyDeletion(KEY, 7))
+        if self.regions[name].region.version >= 5 and self.rng.random() < 0.8:
+            self.regions.settle()  # Few links are down for a whole waiting period.
         if not is_restoring(self.regions[name].state, ACCOUNT) and self.regions.delete(name):
             self.left.add(name)
             self.drops[name].clear()
+
+    # Faults
+
+    def jump_clocks(self, name, _):
+        """Makes a region's clocks wrong, or right again."""
+        days = 0 if self.regions.clock_errors[name] else self.rng.choice([-400, 1, 400, 400])
+        self.steps.append(f"  wrong by {days} days")
+        self.regions.set_clocks(name, days * DAY)
+
+    def roll_back(self, name, _):
+        """Starts a region from VM snapshots. Its archive reveals that, so it holds its links."""
+        self.go_back(name, self.rng.choice(self.backups[name]))
+        self.drops[name].clear()
+
+    def roll_back_unnoticed(self, name, _):
+        """Starts a region without an archive from VM snapshots. Only its connections end."""
+        place = self.rng.randrange(len(self.backups[name]))
+        self.steps.append(f"  to step {place}")
+        self.regions.roll_back(name, self.backups[name][place])
+        self.in_flight = [one for one in self.in_flight if name not in (one[1].sender, one[1].receiver)]
+        self.drops[name].clear()
+        self.left |= self.scheduled & {name}  # Nobody can tell this loss from the deletion that it has announced.
 
     # Operators
 
@@ -279,17 +320,31 @@ class History:
     # The end
 
     def become_idle(self):
-        """Acts on the warnings about links that are held or down."""
+        """Acts on the warnings about links that are held or down, and about wrong clocks."""
         for name in REGIONS:
+            if "jump_clocks" in self.faults:
+                self.regions.set_clocks(name, 0)
             self.regions[name].pass_time(60)
             self.regions.confirm_links(name)
         for name, other in combinations(REGIONS, 2):
+            self.confirm_if_refused(name, other)
             if not self.regions.connect(name, other):
                 self.unlink(name, other)
                 self.unlink(other, name)
                 if self.rng.random() < 0.5:
                     self.step(self.relink, name, other)
         self.regions.synchronise()
+
+    def confirm_if_refused(self, *pair):
+        """Follows the advice of the error "has taken over". Only wrong clocks or a rollback can cause it here."""
+        regions = self.regions
+        regions.connect(*pair)
+        for name, other in sorted(regions.refused & {*permutations(pair)}):
+            for machine in regions.values():
+                machine.pass_time(3_600)  # More than the drift between the regions' clocks.
+            self.succeeds(name, ConfirmRegionLink(other))
+            regions.connect(*pair)
+            self.check(self.faults and (name, other) not in regions.refused, REFUSED)
 
     def are_separated(self, one, other):
         """Whether operators have left two independent keys: there was a drop, and neither key lists the other."""

@@ -33,6 +33,7 @@ from keycluster.cluster.schema.multi_region.links import (
 from keycluster.cluster.schema.multi_region.records import is_restoring, load_update, related_keys
 from keycluster.cluster.schema.multi_region.replicas import ReplicateKey, UpdatePrimaryRegion
 from keycluster.cluster.schema.records import ONLY_ROW, Table, store
+from keycluster.cluster.schema.region.clock import CorrectTime, Tick
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.types import SECOND, KeyId, LogIndex
 from keycluster.cluster.versions import KNOWN
@@ -71,6 +72,8 @@ class RelatedRegions(dict):
     def __init__(self, *, page=2, versions=(KNOWN.newest,) * 3, **kind):
         super().__init__()
         self.page, self.numbers = page, count(10_000)
+        self.clock_errors = dict.fromkeys(REGIONS, 0)
+        self.refused = set()  # Pairs of a region and the peer that rejected its incarnation at the last attempt.
         for name, version in zip(REGIONS, versions, strict=True):
             self.found(name, version)
         for name, other in combinations(REGIONS, 2):
@@ -104,9 +107,21 @@ class RelatedRegions(dict):
 
     def restore(self, name, backup):
         """Returns a region to its rows from `KeyMachine.rows`, and holds its links, as `restore` and `recover` do."""
+        self.roll_back(name, backup)
+        hold_links(self[name].state)
+
+    def roll_back(self, name, backup):
+        """Returns a region to earlier rows without its knowledge, as VM snapshots do if it has no archive."""
         self[name].state.tables = {table: dict(rows) for table, rows in backup.items()}
         self[name].pass_time(0.001)
-        hold_links(self[name].state)
+
+    def set_clocks(self, name, error_ns):
+        """Makes a region's clocks wrong by this much. Its leader corrects cluster time if that is due."""
+        machine = self[name]
+        machine.time += error_ns - self.clock_errors[name]
+        self.clock_errors[name] = error_ns
+        for body in (Tick(), CorrectTime(machine.time), Tick()):
+            machine.apply(body, caller=machine.region_speaks)
 
     def confirm_links(self, name):
         for link in load_links(self[name].state):
@@ -153,6 +168,7 @@ class RelatedRegions(dict):
     def connect(self, one, other):
         """Exchanges the link's reports. Returns a value that identifies the connection, or None if it fails."""
         links = load_link(self[one].state, other), load_link(self[other].state, one)
+        self.refused -= {(one, other), (other, one)}
         if not all(link and link.is_open for link in links) or links[0].keys != links[1].keys:
             return None
         for here, there in permutations(links):
@@ -160,7 +176,10 @@ class RelatedRegions(dict):
             peer = replace(here.peer, incarnation=there.incarnation, accounts=there.accounts)
             if peer != here.peer:
                 peer = replace(peer, index=len(self[here.region].entries))
-                machine.ok(UpdateLinkedRegion(here.region, peer), caller=machine.region_speaks)
+                if machine.apply(UpdateLinkedRegion(here.region, peer), caller=machine.region_speaks).error_code:
+                    self.refused.add((here.region, there.region))
+        if self.refused & {(one, other), (other, one)}:
+            return None
         return frozenset((link.region, link.keys, link.incarnation) for link in links)
 
     def carries(self, sender, receiver, state=LinkState.ACTIVE):
@@ -259,14 +278,15 @@ class RelatedRegions(dict):
         return response
 
     def delete(self, name):
-        """Destroys the key if its deletion has a date. Returns whether it did."""
+        """Destroys the key if its deletion is due within a month. Returns whether it did."""
         key = self.key(name)
         if key is None or key.deletion_at is None:
             return False
         for machine in self.values():
             machine.pass_time(31 * 86_400)
-        self[name].ok(CompleteKeyDeletion(KEY, key.deletion_at), caller=self[name].region_speaks)
-        return True
+        return (
+            not self[name].apply(CompleteKeyDeletion(KEY, key.deletion_at), caller=self[name].region_speaks).error_code
+        )
 
 
 def with_replicas(*names, **how):
