@@ -575,6 +575,13 @@ TIMELINE_PARENTS: Final = Feature(
     summary="A timeline of the archive records its parent, and the log index of the fork.",
     details="the last field of the region's row, and of the head of an archive's snapshot",
 )
+ANNOUNCED_DELETIONS: Final = Feature(
+    since=5,
+    summary="An absent replica counts as deleted only if its region had reported the deletion as scheduled.",
+    details="whether the key is pending deletion, as the last field of a report and of its stored copy. Scheduling or "
+    "cancelling a deletion queues the key",
+    fix="no deletion of a multi-Region key after another region's rollback",
+)
 TAKE_BACK: Final = Feature(
     since=5,
     summary="An operator can take back a lost key from a backup or the archive.",

@@ -148,7 +148,8 @@ def _describe(state: StateReader, key: KeyRecord, region: str, peer: LinkPeer, i
     own = load_region(state)
     key = key if own is None else upgraded(key, own)
     is_member = shared_of(key).shares_with(region, peer.region_id)
-    return KeyMessage(key.account, key.key_id, report_of(key, region), ids if is_member else ())
+    report = report_of(key, region, version=region_version(state))
+    return KeyMessage(key.account, key.key_id, report, ids if is_member else ())
 
 
 def key_list(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str) -> KeyList:
@@ -180,13 +181,21 @@ def command_for(
         )
         known = {*bound_ids(key), *(one.id for one in materials)}
     lacks_more = not known.issuperset(message.material_ids)
+    version = region_version(state)
+    report = None if message.report is None else _without_later_fields(message.report, version)
     body = ReceiveKeyReport(
-        region, message.account, message.key_id, message.report, materials, lacks_more, message.refusal, acknowledges
+        region, message.account, message.key_id, report, materials, lacks_more, message.refusal, acknowledges
     )
-    if region_version(state) >= features.ROSTERS.since:
+    if version >= features.ROSTERS.since:
         return replace(body, region_id=peer.region_id, incarnation=peer.incarnation)
-    if (report := message.report) is None:
-        return body
-    # Until its upgrade is complete, this region ignores the later fields, as release 0.3.0 does.
+    return body
+
+
+def _without_later_fields(report: KeyReport, version: int) -> KeyReport:
+    """Until its upgrade is complete, a region ignores the fields of later versions, as the older release does."""
+    if version < features.ANNOUNCED_DELETIONS.since:
+        report = replace(report, is_pending_deletion=False)
+    if version >= features.ROSTERS.since:
+        return report
     config = replace(report.config, tenure=0, discarded=b"", is_alone=False, provenance=())
-    return replace(body, report=replace(report, roster=None, config=config))
+    return replace(report, roster=None, config=config)

@@ -37,8 +37,8 @@ class Cause(Enum):
         "that is still being created"
     )
     MISSING = (
-        "{region} has lost its replica, as after a restore or rebuild. Run `keycluster key replicate` again, or "
-        "`keycluster key drop-replica {region} --key KEY`"
+        "{region} has lost its replica, as after a restore, rollback or rebuild, or has deleted it without notice. Run "
+        "`keycluster key replicate` again, or `keycluster key drop-replica {region} --key KEY`"
     )
     UNLINKED = (
         "no link to {region} lists the key's account, so new material can't pass. Link the regions, or run `keycluster "

@@ -199,6 +199,7 @@ class RelatedKey(Record, frozen=True):
     has_more: Annotated[bool, Since(4)] = False  # Whether it has materials that this key lacks.
     is_missing: Annotated[bool, Since(4)] = False  # Whether the region has no related key, although none was deleted.
     is_ahead: Annotated[bool, Since(4)] = False  # Whether it has a later configuration that wasn't adopted.
+    is_pending_deletion: Annotated[bool, Since(5)] = False
 
 
 class MultiRegion(Record, frozen=True):

@@ -25,6 +25,7 @@ class KeyReport(Part, frozen=True):
     ready: bytes
     offer: ReplicaOffer | None
     roster: Annotated[Roster | None, Since(4)] = None  # None from a region of version 3, which also ignores it.
+    is_pending_deletion: Annotated[bool, Since(5)] = False  # Always false from a region of an earlier version.
 
     def shares_with(self, region: str, region_id: str) -> bool:
         """Whether the reported key gives its material to that region."""

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, KeyState, MultiRegion, Refusal, RelatedKey
 from keycluster.cluster.schema.multi_region.records import is_restoring
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport
@@ -167,24 +168,20 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
         has_more=is_member and body.lacks_more,
         is_missing=False,
         is_ahead=precedence(report.config, roster_of(key)) > precedence(shared.config, roster_of(key)),
+        is_pending_deletion=report.is_pending_deletion,
     )
     return with_related(key, latest)
 
 
 def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
-    """Returns the key after a region has responded that it has no related key, or refuses the offer of one.
-
-    Only a caller can delete a key. So absence proves a deletion if this incarnation of the region has reported the key
-    before. Otherwise a restore or a rebuild may have lost it, and the region stays listed.
-    """
+    """Returns the key after a region has responded that it has no related key, or refuses the offer of one."""
     before, region = shared_of(key), body.region
     known, entry = before.related_in(region), roster_of(key).entry(region)
-    seen = known.region_id, known.incarnation, known.generation
     if body.refusal is not None:
         if known.offer is not None:
             refusal = replace(body.refusal, region=region)
             key = with_config(with_entry(key, region, stage=Stage.GONE), transition.now, refusal=refusal)
-    elif entry.admits(body.region_id) and seen == (body.region_id, body.incarnation, entry.generation):
+    elif _proves_deletion(transition, key, body):
         key = with_related(with_entry(key, region, stage=Stage.GONE), RelatedKey(region))
     else:
         is_expected = entry.is_listed and (
@@ -192,6 +189,18 @@ def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport
         )
         key = with_related(key, RelatedKey(region, generation=entry.generation, is_missing=is_expected))
     return _conclude(transition, key, before)
+
+
+def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> bool:
+    """Whether a caller has deleted the sender's absent key. Otherwise it is missing, and its region stays listed."""
+    known, entry = shared_of(key).related_in(body.region), roster_of(key).entry(body.region)
+    # M9. Otherwise: A's deletion waits for B's replica. B is rolled back to before that replica, and doesn't notice.
+    # A takes the absence for a deletion, and gives the last copy a deletion date.
+    if transition.version >= features.ANNOUNCED_DELETIONS.since and not known.is_pending_deletion:
+        return False
+    # M9. The same happens if B is restored or rebuilt, or if the stored report is from an earlier replica in B.
+    seen = known.region_id, known.incarnation, known.generation
+    return entry.admits(body.region_id) and seen == (body.region_id, body.incarnation, entry.generation)
 
 
 def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:

@@ -12,7 +12,7 @@ from keycluster.cluster.schema.multi_region.links import REGION_ID_PATTERN
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, MEMBERS_MAX, ready_material
 from keycluster.cluster.schema.multi_region.reports import KeyReport
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Roster
-from keycluster.cluster.state_machine.multi_region.settle import shared_of
+from keycluster.cluster.state_machine.multi_region.settle import announces_deletion, shared_of
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import ValidationException
 
@@ -22,8 +22,8 @@ _COUNTER_STEP_NS: Final = 1_000_000
 _PROVENANCES_MAX: Final = 2
 
 
-def report_of(key: KeyRecord, to: str) -> KeyReport:
-    """Returns the key's report for the region `to`."""
+def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
+    """Returns the key's report for the region `to`. `version` is this region's."""
     shared = shared_of(key)
     return KeyReport(
         lineage=shared.lineage,
@@ -37,6 +37,7 @@ def report_of(key: KeyRecord, to: str) -> KeyReport:
         ready=ready_material(key),
         offer=shared.related_in(to).offer,
         roster=shared.roster,
+        is_pending_deletion=announces_deletion(key, version),
     )
 
 

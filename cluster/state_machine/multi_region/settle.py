@@ -19,7 +19,7 @@ from keycluster.cluster.schema.multi_region.records import (
 )
 from keycluster.cluster.schema.multi_region.roster import Admission, Roster, Stage
 from keycluster.cluster.schema.records import StateReader, StateWriter
-from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.schema.region.records import RegionRecord, region_version
 from keycluster.cluster.state_machine.keys.material import make_current
 from keycluster.cluster.types import ClusterTime, LogIndex
 
@@ -122,7 +122,8 @@ def settle(
             rotated = finishable_rotation(key)
             key = with_own_materials(key if rotated is None else make_current(key, rotated), now)
     key = _forget_ended_disputes(_settle_deletion(key, now))
-    if before is not None and _reported(key) == _reported(before):
+    version = region_version(state)
+    if before is not None and _reported(key, version) == _reported(before, version):
         return key
     for region in _audience(key, before):
         if load_link(state, region) is not None:  # A new link begins with all related keys anyway.
@@ -186,9 +187,15 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
     return replace(key, state=KeyState.PENDING_DELETION, deletion_at=key.deletion_at or ClusterTime(now + days * DAY))
 
 
-def _reported(key: KeyRecord) -> tuple[object, ...]:
+def _reported(key: KeyRecord, version: int) -> tuple[object, ...]:
+    """Returns the state that related keys must hear of when it changes."""
     shared = shared_of(key)
-    return shared.config, shared.roster, shared.is_complete, ready_material(key), material_ids(key), bound_ids(key)
+    materials = ready_material(key), material_ids(key), bound_ids(key)
+    return shared.config, shared.roster, shared.is_complete, materials, announces_deletion(key, version)
+
+
+def announces_deletion(key: KeyRecord, version: int) -> bool:
+    return version >= features.ANNOUNCED_DELETIONS.since and key.state is KeyState.PENDING_DELETION
 
 
 def _audience(key: KeyRecord, before: KeyRecord | None) -> list[str]:
