@@ -582,6 +582,12 @@ ANNOUNCED_DELETIONS: Final = Feature(
     "cancelling a deletion queues the key",
     fix="no deletion of a multi-Region key after another region's rollback",
 )
+REPLACED_INCARNATIONS: Final = Feature(
+    since=5,
+    summary="A link that was accepted or confirmed with fast clocks can be confirmed again after a restore.",
+    details="a link's row ends with the peer's last 16 replaced incarnations. An incarnation that is dated in the "
+    "future gives way to any that isn't among them",
+)
 TAKE_BACK: Final = Feature(
     since=5,
     summary="An operator can take back a lost key from a backup or the archive.",

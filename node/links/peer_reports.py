@@ -5,10 +5,11 @@ Reports keep each side's knowledge of the other's accounts, addresses and incarn
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.commands import encode_command, region_caller
+from keycluster.cluster.schema.commands import TIME_MAX, encode_command, region_caller
 from keycluster.cluster.schema.multi_region.links import ADDRESSES_MAX, UpdateLinkedRegion
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.members import MemberState, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import ConflictException
@@ -29,7 +30,7 @@ def own_report(link: OpenLink, view: StateView) -> Report:
 
 def check_incarnation(link: OpenLink, incarnation: int) -> None:
     """Raises ConflictException if another copy of the linked region has confirmed the link since `incarnation`."""
-    if incarnation < link.peer.incarnation:
+    if link.record.is_superseded(incarnation):
         raise ConflictException(
             f"A restored or recovered copy of {link.region} has taken over its link to {link.own_region}. Stop one of "
             "the two, and run `keycluster region link confirm` in the other."
@@ -38,10 +39,12 @@ def check_incarnation(link: OpenLink, incarnation: int) -> None:
 
 async def store_report(link: OpenLink, report: Report, *, node: NodeId, consensus: ServerConsensus) -> None:
     """Commits the report if it is newer than the stored one and differs from it. Raises KmsError."""
-    check_incarnation(link, report.incarnation)
-    old = link.peer
+    old, now = link.peer, consensus.cluster_time() or TIME_MAX  # If the time is unknown, no date is in the future.
+    takes_over = link.record.yields_to(report.incarnation, now=now, version=region_version(consensus.view))
+    if not takes_over:
+        check_incarnation(link, report.incarnation)
     new = replace(old, incarnation=report.incarnation, accounts=report.accounts, addresses=report.addresses)
-    if new == old or (report.incarnation, report.index) <= (old.incarnation, old.index):
+    if not takes_over and (new == old or report.index <= old.index):
         return
     body = UpdateLinkedRegion(link.region, replace(new, index=report.index))
     refusal = (await consensus.propose(encode_command(body, region_caller(node)))).error()

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -29,6 +30,7 @@ from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
 from keycluster.cluster.wire.errors import ValidationException
 
+REPLACED_INCARNATIONS_MAX: Final = 16
 LINKS_MAX: Final = 64
 ACCOUNTS_MAX: Final = 1_000
 ADDRESSES_MAX: Final = 32
@@ -78,6 +80,7 @@ class LinkRecord(Record, frozen=True):
     peer: LinkPeer | None = None  # None if and only if the state is OFFERED.
     is_restoring: bool = False
     """Whether this region may lack writes that it had acknowledged: from a hold or confirmation until it is active."""
+    replaced_incarnations: Annotated[tuple[int, ...], Since(5)] = ()  # The peer's latest former ones, oldest first.
 
     @property
     def is_open(self) -> bool:
@@ -88,6 +91,23 @@ class LinkRecord(Record, frozen=True):
     def peer_addresses(self) -> tuple[str, ...]:
         """The addresses at which this region connects to the other."""
         return self.addresses or (() if self.peer is None else self.peer.addresses)
+
+    def is_superseded(self, incarnation: int) -> bool:
+        """Whether another copy of the peer has confirmed the link since this incarnation."""
+        return incarnation in self.replaced_incarnations or (
+            self.peer is not None and incarnation < self.peer.incarnation
+        )
+
+    def yields_to(self, incarnation: int, *, now: int, version: int) -> bool:
+        """Whether this incarnation may replace the peer's stored one.
+
+        Incarnations are ordered by their dates, but a date in the future proves nothing. Otherwise: B confirms the link
+        while its clocks are a year fast, and is later restored from an older backup. It is refused for a year.
+        """
+        if self.peer is None or incarnation in (self.peer.incarnation, *self.replaced_incarnations):
+            return False
+        is_misdated = self.peer.incarnation > now + STANDSTILL_NS_MAX
+        return incarnation > self.peer.incarnation or (is_misdated and version >= features.REPLACED_INCARNATIONS.since)
 
     def allows(self, account: str) -> bool:
         """Whether this region's operators have listed the account."""

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.multi_region.comparisons import ComparisonRecord, NoteComparison
@@ -13,6 +14,7 @@ from keycluster.cluster.schema.multi_region.links import (
     ADDRESSES_MAX,
     LINKS_MAX,
     REGION_ID_PATTERN,
+    REPLACED_INCARNATIONS_MAX,
     SIGNING_KEY_BYTES,
     WRAP_KEY_BYTES,
     AcceptRegionLink,
@@ -34,7 +36,7 @@ from keycluster.cluster.schema.multi_region.records import note_resumed
 from keycluster.cluster.schema.records import StateWriter, Table, store
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import AccountId
+from keycluster.cluster.types import SECOND, AccountId
 from keycluster.cluster.wire.errors import (
     ConflictException,
     LimitExceededException,
@@ -128,7 +130,11 @@ def update_linked_region(transition: Transition, body: UpdateLinkedRegion) -> No
     old = link.peer
     if old is None or not link.is_open or (old.region_id, old.keys) != (new.region_id, new.keys):
         raise ConflictException(f"The link to {link.region} has changed meanwhile")
-    if (new.incarnation, new.index) <= (old.incarnation, old.index):
+    if link.yields_to(new.incarnation, now=transition.now, version=transition.version):
+        if old.incarnation and transition.version >= features.REPLACED_INCARNATIONS.since:
+            replaced = (*link.replaced_incarnations, old.incarnation)
+            link = replace(link, replaced_incarnations=replaced[-REPLACED_INCARNATIONS_MAX:])
+    elif new.incarnation != old.incarnation or new.index <= old.index:
         raise ConflictException(f"A later report of {link.region} is stored already")
     put_link(transition.state, replace(link, peer=new))
 
@@ -162,6 +168,8 @@ def check_other_region(own: RegionRecord, name: str, region_id: str | None = Non
 def _start_incarnation(transition: Transition, link: LinkRecord) -> None:
     # A counter alone would repeat if one backup were restored twice.
     incarnation = max(transition.now, link.incarnation + 1)
+    if link.incarnation > transition.now and transition.version >= features.REPLACED_INCARNATIONS.since:
+        incarnation += transition.now // SECOND  # After fast clocks, the maximum is such a counter.
     put_link(transition.state, replace(link, state=LinkState.SYNCING, incarnation=incarnation))
 
 
