@@ -84,6 +84,7 @@ _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResp
 _PROMOTE_REPLICA = changing("PromoteReplica", admin.PromoteReplicaResponse, "key_id")
 _DROP_REPLICA = changing("DropReplica", admin.DropReplicaResponse, "key_id")
 _READMIT_REPLICA = changing("ReadmitReplica", admin.ReadmitReplicaResponse, "key_id")
+_ACCEPT_SINGLE_COPY = changing("AcceptSingleCopy", admin.AcceptSingleCopyResponse, "key_id")
 _LIST_RELATED_KEYS = reading("ListRelatedKeys", admin.ListRelatedKeysResponse)
 _OFFER_REGION_LINK = changing("OfferRegionLink", admin.OfferRegionLinkResponse)
 _ACCEPT_REGION_LINK = changing("AcceptRegionLink", admin.AcceptRegionLinkResponse)
@@ -1131,6 +1132,11 @@ class Operations(Calls):
         request = admin.ReadmitReplicaRequest(key_id=key_id, replica_region=replica_region, region_id=region_id)
         return await self._call(_READMIT_REPLICA, request, timeout)
 
+    async def accept_single_copy(self, *, key_id: str, timeout: float | None = None) -> admin.AcceptSingleCopyResponse:
+        """Ends the warning about a multi-Region key that has lost its last related key."""
+        request = admin.AcceptSingleCopyRequest(key_id=key_id)
+        return await self._call(_ACCEPT_SINGLE_COPY, request, timeout)
+
     async def list_related_keys(
         self,
         *,
@@ -1138,6 +1144,7 @@ class Operations(Calls):
         limit: int | None = None,
         marker: str | None = None,
         include_unlisted: bool | None = None,
+        include_single_copies: bool | None = None,
         with_settings: bool | None = None,
         timeout: float | None = None,
     ) -> admin.ListRelatedKeysResponse:
@@ -1147,6 +1154,7 @@ class Operations(Calls):
             limit=limit,
             marker=marker,
             include_unlisted=include_unlisted,
+            include_single_copies=include_single_copies,
             with_settings=with_settings,
         )
         return await self._call(_LIST_RELATED_KEYS, request, timeout)

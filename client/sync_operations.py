@@ -1133,6 +1133,10 @@ class SyncOperations(BlockingMethods[Operations]):
             timeout,
         )
 
+    def accept_single_copy(self, *, key_id: str, timeout: float | None = None) -> admin.AcceptSingleCopyResponse:
+        """Ends the warning about a multi-Region key that has lost its last related key."""
+        return self._run(lambda client: client.accept_single_copy(key_id=key_id, timeout=timeout), timeout)
+
     def list_related_keys(
         self,
         *,
@@ -1140,6 +1144,7 @@ class SyncOperations(BlockingMethods[Operations]):
         limit: int | None = None,
         marker: str | None = None,
         include_unlisted: bool | None = None,
+        include_single_copies: bool | None = None,
         with_settings: bool | None = None,
         timeout: float | None = None,
     ) -> admin.ListRelatedKeysResponse:
@@ -1150,6 +1155,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 limit=limit,
                 marker=marker,
                 include_unlisted=include_unlisted,
+                include_single_copies=include_single_copies,
                 with_settings=with_settings,
                 timeout=timeout,
             ),

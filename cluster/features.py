@@ -588,6 +588,12 @@ REPLACED_INCARNATIONS: Final = Feature(
     details="a link's row ends with the peer's last 16 replaced incarnations. An incarnation that is dated in the "
     "future gives way to any that isn't among them",
 )
+SINGLE_COPIES: Final = Feature(
+    since=5,
+    summary="A multi-Region key remembers the loss of its last related key, until it has another or an operator "
+    "accepts that.",
+    details="that key's region, as the last field of `multi_region` in a key's row; tag 232",
+)
 TAKE_BACK: Final = Feature(
     since=5,
     summary="An operator can take back a lost key from a backup or the archive.",

@@ -925,6 +925,16 @@ class ReadmitReplicaResponse(Shape, frozen=True, kw_only=True):
     """The key's ARN in this region."""
 
 
+class AcceptSingleCopyRequest(Shape, frozen=True, kw_only=True):
+    key_id: Annotated[str, Length(1, 64)]
+    """The key's id, `mrk-…`, in any account."""
+
+
+class AcceptSingleCopyResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    """The key's ARN."""
+
+
 class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
     related_region: Annotated[str, Length(1, 32)]
     limit: Annotated[int, Range(1, 1000)] | None = None
@@ -933,6 +943,8 @@ class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
     """The previous response's `next_marker`."""
     include_unlisted: bool | None = None
     """Whether to include keys that don't list the region, although it has reported a related key."""
+    include_single_copies: bool | None = None
+    """Whether to include keys that have lost their last related key in the region. A page may then be empty."""
     with_settings: bool | None = None
     """Whether to list all multi-Region keys, related to that region or not, and with their `settings`."""
 
@@ -964,6 +976,8 @@ class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
     problem: str | None = None
     """If the two keys disagree, the cause and the remedy."""
     settings: ReplicaSettings | None = None
+    is_single_copy: bool | None = None
+    """True if the key has lost its last related key in that region, and no operator has accepted that."""
 
 
 class ListRelatedKeysResponse(Shape, frozen=True, kw_only=True):

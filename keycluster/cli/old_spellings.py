@@ -93,6 +93,7 @@ ADDED_FLAGS: Final = {
 ADDED_IN_0_5: Final = {
     **dict.fromkeys(("audit query", "audit usage", "audit verify", "region confirm-restore"), ("--env-file",)),
     **dict.fromkeys(("region restore", "backup create", "backup verify"), ("--env-file", "--hidden-versions")),
+    **dict.fromkeys(("key replicate", "key set-primary"), ("--dry-run",)),
     "setup": (
         "--restore",
         "--region",

@@ -66,6 +66,10 @@ class Cause(Enum):
         "the deletion waits, because another region has demoted the key or dropped its replicas. Cancel the deletion, "
         "and schedule it again if it is still wanted"
     )
+    SINGLE_COPY = (
+        "the key has lost its second copy, in {region}, so no other region can take over. Run `keycluster key "
+        "replicate KEY REGION`, or `keycluster key accept-single-copy {region} --key KEY`. Both take --all"
+    )
 
 
 class Problem(NamedTuple):
@@ -102,7 +106,15 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
         ahead = shared.outranked_by if shared.is_primary else ()
         found += [Problem(Cause.OUTRANKED, region) for region in ahead]
         found += [Problem(Cause.EXPOSED, region) for region in exposed_to(key)]
+        if lost := lost_copy_of(key):
+            found.append(Problem(Cause.SINGLE_COPY, lost))
     return (*found, *disputed, *map(Problem, _material_faults(key, is_settled=is_settled)))
+
+
+def lost_copy_of(key: KeyRecord) -> str:
+    """Returns the region whose loss has left the key as a single copy, or "". A listed region has its own causes."""
+    shared = shared_of(key)
+    return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:

@@ -66,7 +66,7 @@ NOT_LOOKED_UP = {
     },
     **dict.fromkeys(("key replicate KEY", "key set-primary KEY"), "tests/runbook/test_lost_region.py has a link"),
     **dict.fromkeys(
-        ("key promote KEY", "key drop-replica --key", "key readmit-replica --key"),
+        ("key promote KEY", "key drop-replica --key", "key readmit-replica --key", "key accept-single-copy --key"),
         "an operator names any account's key, by its id",
     ),
     "region confirm-restore --root-manages": "an operator names any account's key, by its id",

@@ -126,6 +126,30 @@ def test_a_dropped_region_lists_the_problem_until_all_its_keys_are_readmitted(pa
     wait_for(lambda: dropped not in pair.run(f"key related {HOME} --problems", OTHER)[0])
 
 
+def test_all_keys_are_replicated_and_moved_and_a_single_copy_is_named_until_it_is_accepted(pair):
+    first, second, disabled = pair.replicated_key(), pair.create_key(), pair.create_key()
+    pair.home.create_key()
+    pair.home.disable_key(key_id=disabled)
+    preview = json.loads(pair.run(f"key replicate {OTHER} --all --dry-run --json")[0])
+    assert ([key["KeyId"] for key in preview["Keys"]], replicas(pair.home, second)) == ([second], [])
+    printed, said = pair.run(f"key replicate --all {OTHER}")
+    assert (second in printed, first in printed, f"{disabled} is skipped" in said) == (True, False, True)
+    wait_for(lambda: state(pair.away, second) == "Enabled")
+    assert pair.run(f"key set-primary {OTHER} --all")[0].count(f"moves to {OTHER}") == 2
+    wait_for(lambda: all(replicas(pair.away, key) == [HOME] for key in (first, second)))
+    wait_for(lambda: all(state(one, key) == "Enabled" for one in (pair.home, pair.away) for key in (first, second)))
+
+    pair.run(f"key drop-replica {HOME} --all", OTHER)
+    assert pair.run(f"key related {HOME} --problems", OTHER)[0].count("lost its second copy") == 2
+    wait_for(lambda: "lost its second copy" in pair.shell.run(f"doctor --region {OTHER}")[1])
+    pair.run(f"key replicate {first} --json {HOME}", OTHER)
+    printed, _ = pair.run(f"key accept-single-copy {HOME} --all", OTHER)
+    assert (first in printed, second in printed, replicas(pair.away, first)) == (False, True, [HOME])
+    assert "mrk-" not in pair.run(f"key related {HOME} --problems", OTHER)[0]
+    for words in (first, f"{first} {OTHER} --all", f"{first} {OTHER} --dry-run"):
+        assert pair.shell.run(f"key replicate {words}")[0] == 2
+
+
 def restore_home(tmp_path, request):
     machines = Machines(tmp_path)
     request.addfinalizer(machines.end)

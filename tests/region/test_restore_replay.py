@@ -44,7 +44,14 @@ GRANTED = {
     ("keeper", "role/new"),
     *((user, "aliased") for user in every_iam_write.GAINERS),
 }
-WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica", "ReadmitReplica"}
+WITH_ANOTHER_REGION = {
+    "ReplicateKey",
+    "UpdatePrimaryRegion",
+    "PromoteReplica",
+    "DropReplica",
+    "ReadmitReplica",
+    "AcceptSingleCopy",
+}
 """Writes that need a linked region. test_replica_commands.py replays a drop."""
 FORGOTTEN_BY_A_RESTORE = {
     "ReleaseKeyMaterial",

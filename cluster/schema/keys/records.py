@@ -223,6 +223,8 @@ class MultiRegion(Record, frozen=True):
     disputes: Annotated[tuple[Drop, ...], Since(4)] = ()
     """The regions that another member has listed against this key's roster, each with its latest drop at that time.
     An entry stays until its region is readmitted, because a promotion can make older material current again."""
+    lost_copy: Annotated[str, Since(5)] = ""
+    """The region of the last related key, if that was lost or dropped and no operator has accepted a single copy."""
 
     @property
     def is_primary(self) -> bool:

@@ -67,6 +67,14 @@ class ReadmitReplica(Body, frozen=True, tag=239):
     region_id: str = ""  # If given, the id that the linked region must have.
 
 
+class AcceptSingleCopy(Body, frozen=True, tag=232):
+    """An operator ends the warning about a key that has lost its last related key."""
+
+    since: ClassVar[int] = features.SINGLE_COPIES.since
+
+    key_id: KeyId
+
+
 DECLARATIONS: Final = (
     # A restored region fetches the results of these two from the related keys.
     write(
@@ -164,6 +172,22 @@ DECLARATIONS: Final = (
         details=no_details,
         restore=AfterRestore(Effect.GRANTS, has_steps=True),
     ),
+    write(
+        AcceptSingleCopy,
+        operator_operation(
+            "AcceptSingleCopy",
+            "Ends the warning about a multi-Region key that has lost its last related key.",
+            scopes=(),
+            shown=("KeyId",),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"key_id": lambda body: body.key_id},
+        resources=("key_id",),
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
     read(
         operator_operation(
             "ListRelatedKeys",
@@ -171,7 +195,7 @@ DECLARATIONS: Final = (
             scopes=(Scope.READ,),
             shown=(),
         ),
-        recorded=("related_region", "limit", "marker", "include_unlisted"),
+        recorded=("related_region", "limit", "marker", "include_unlisted", "include_single_copies"),
         resources=(),
     ),
 )

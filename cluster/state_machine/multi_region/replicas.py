@@ -29,6 +29,7 @@ from keycluster.cluster.schema.multi_region.records import (
     may_lack_admissions,
 )
 from keycluster.cluster.schema.multi_region.replicas import (
+    AcceptSingleCopy,
     DropReplica,
     PromoteReplica,
     ReadmitReplica,
@@ -286,6 +287,14 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
     return admin.ReadmitReplicaResponse(key_id=transition.arn(key))
 
 
+def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.AcceptSingleCopyResponse:
+    """Idempotent. A later loss is reported again."""
+    key = _multi_region_key(transition, body.key_id)
+    if shared_of(key).lost_copy:
+        transition.put_key(with_shared(key, lost_copy=""), replacing=key)
+    return admin.AcceptSingleCopyResponse(key_id=transition.arn(key))
+
+
 def _check_namesake(link: LinkRecord, entry: Admission, named: str) -> None:
     """Raises ConflictException if the link may lead to another region than the one that the operator means."""
     linked = "" if link.peer is None else link.peer.region_id
@@ -312,4 +321,5 @@ HANDLERS: Final[Handlers] = {
     PromoteReplica: promote_replica,
     DropReplica: drop_replica,
     ReadmitReplica: readmit_replica,
+    AcceptSingleCopy: accept_single_copy,
 }

@@ -123,6 +123,8 @@ def settle(
             key = with_own_materials(key if rotated is None else make_current(key, rotated), now)
     key = _forget_ended_disputes(_settle_deletion(key, now))
     version = region_version(state)
+    if before is not None and version >= features.SINGLE_COPIES.since:
+        key = _note_lost_copy(key, before)
     if before is not None and _reported(key, version) == _reported(before, version):
         return key
     for region in _audience(key, before):
@@ -151,6 +153,21 @@ def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
         if not entry.admits(entry.region_id) and (entry.dropped or entry.region in shared.disputed):
             kept.append(dispute)
     return with_shared(key, disputes=tuple(kept))
+
+
+def _note_lost_copy(key: KeyRecord, before: KeyRecord) -> KeyRecord:
+    """Records that a write has left the key as the only copy, unless a caller has deleted the last other one."""
+    shared = shared_of(key)
+    if shared.roster is None or _other_copies(shared):
+        return with_shared(key, lost_copy="")
+    lost = (one for one in _other_copies(shared_of(before)) if shared.roster.entry(one).stage is not Stage.GONE)
+    return with_shared(key, lost_copy=next(lost, shared.lost_copy))
+
+
+def _other_copies(shared: MultiRegion) -> list[str]:
+    """Returns the other members that have accepted a related key, and aren't known to have lost it."""
+    present = filter(shared.has_key_in, shared.others)
+    return [one for one in present if shared.roster is None or shared.roster.entry(one).stage is Stage.JOINED]
 
 
 def _is_offering(shared: MultiRegion, region: str) -> bool:

@@ -26,6 +26,8 @@ class Preview:
     effects: dict[str, str] = field(default_factory=dict)
     """By key id."""
     warnings: list[str] = field(default_factory=list)
+    failures: dict[str, str] = field(default_factory=dict)
+    """The error for each key that couldn't be examined."""
 
     def lines(self, *, keys_max: int | None = None) -> list[str]:
         """Groups the keys by effect, so that a rare effect isn't hidden among thousands of keys."""
@@ -72,15 +74,30 @@ async def show_preview(
     return preview
 
 
-async def related_keys(client: "KeyClient", region: str, key_id: str | None = None) -> "list[RelatedKeyEntry]":
-    """Lists the keys that have a related key in `region`, or only the one with this id."""
+async def related_keys(
+    client: "KeyClient", region: str, key_id: str | None = None, *, single_copies: bool = False
+) -> "list[RelatedKeyEntry]":
+    """Lists the keys that have a related key in `region`, or only the one with this id.
+
+    `single_copies` adds the keys that have lost their last related key there.
+    """
     if key_id is not None:
         # Ids are sorted and end in a hex digit, so the key is among the 16 that follow its prefix.
         page = await client.list_related_keys(
-            related_region=region, marker=key_id[:-1] or None, limit=16, include_unlisted=True
+            related_region=region,
+            marker=key_id[:-1] or None,
+            limit=16,
+            include_unlisted=True,
+            include_single_copies=single_copies or None,
         )
         return [key for key in page.keys if key.key_id == key_id]
-    pages = client.paginate(client.list_related_keys, related_region=region, limit=PAGE_KEYS, include_unlisted=True)
+    pages = client.paginate(
+        client.list_related_keys,
+        related_region=region,
+        limit=PAGE_KEYS,
+        include_unlisted=True,
+        include_single_copies=single_copies or None,
+    )
     return [key async for page in pages for key in page.keys]
 
 

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 import keycluster
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import with_client
-from keycluster.cli.common.key_names import with_key
+from keycluster.cli.common.key_names import KEY_HELP, with_key
 from keycluster.cli.common.link_status import links_at_leader
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
 from keycluster.cli.common.related_keys import (
     AWAITS_REPLICAS,
+    PAGE_KEYS,
     Preview,
     add_dry_run,
     is_listed,
@@ -24,21 +25,26 @@ from keycluster.cli.common.related_keys import (
 if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.wire.admin import RelatedKeyEntry
+    from keycluster.cluster.wire.operations import KeyMetadata
 
 CONCURRENT_CALLS: Final = 16
 _KEY_HELP: Final = "the key's id (mrk-…) or ARN, in any account"
 
 
 def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
-    replicate = add_command("replicate", "create a replica of a multi-Region key in a linked region", _replicate)
-    replicate.add_argument("replica_region", metavar="REGION", help="the replica's region")
+    replicate = add_command(
+        "replicate", "create a replica of a multi-Region key in a linked region", _replicate, key=False
+    )
+    _add_key_or_all(replicate, "replica_region", "the account's primaries that have no replica in REGION")
     replicate.add_argument("--description", help="the replica's description")
     replicate.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="add a tag (repeatable)")
     replicate.add_argument(
         "--policy", type=Path, metavar="FILE", help="the replica's key policy (default: a policy that delegates to IAM)"
     )
-    set_primary = add_command("set-primary", "make a replica the primary, from the primary's region", _set_primary)
-    set_primary.add_argument("primary_region", metavar="REGION", help="the replica's region")
+    set_primary = add_command(
+        "set-primary", "make a replica the primary, from the primary's region", _set_primary, key=False
+    )
+    _add_key_or_all(set_primary, "primary_region", "the account's primaries that have a replica in REGION")
     promote = add_command(
         "promote",
         "make this region's replica the primary, after the primary's region is lost (operator)",
@@ -68,6 +74,17 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
         "--region-id", metavar="ID", help="the linked region's id, if the key knows another region of that name"
     )
     add_dry_run(readmit)
+    accept = add_command(
+        "accept-single-copy",
+        "end the warning about a key that has lost its last replica (operator)",
+        _accept_single_copy,
+        key=False,
+    )
+    accept.add_argument("replica_region", metavar="REGION", help="the dropped region that had the other copy")
+    which = accept.add_mutually_exclusive_group(required=True)
+    which.add_argument("--key", dest="key_id", metavar="KEY", help=_KEY_HELP)
+    which.add_argument("--all", action="store_true", help="every key here that has lost its other copy there")
+    add_dry_run(accept)
     related = add_command(
         "related", "list the keys that have a related key in a region (operator)", _related, key=False
     )
@@ -75,18 +92,75 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     related.add_argument("--problems", action="store_true", help="only keys on which the two regions disagree")
 
 
+def _add_key_or_all(parser: argparse.ArgumentParser, region_name: str, all_keys: str) -> None:
+    """Accepts `KEY REGION` and `REGION --all`, which `_target_region` tells apart."""
+    parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+    # With `nargs="?"`, argparse would reject a flag between the two words.
+    parser.add_argument(region_name, metavar="REGION", help="the replica's region").required = False
+    parser.add_argument("--all", action="store_true", help=f"instead of KEY: all of {all_keys}")
+    parser.add_argument("--dry-run", action="store_true", help="with --all: only list the affected keys")
+    parser.set_defaults(usage_error=parser.error)
+
+
+def _target_region(options: argparse.Namespace, second_word: str | None) -> str:
+    if options.all == (second_word is not None):
+        options.usage_error("give either KEY REGION, or REGION --all")
+    if options.dry_run and not options.all:
+        options.usage_error("--dry-run needs --all")
+    return str(options.key) if second_word is None else second_word
+
+
+async def _preview_primaries(client: "KeyClient", region: str, effect: str, *, has_replica: bool) -> Preview:
+    """Selects the account's enabled primaries that have, or that lack, a replica in `region`."""
+
+    async def describe(key_id: str) -> "KeyMetadata | None":
+        return (await client.describe_key(key_id=key_id)).key_metadata
+
+    pages = client.paginate(client.list_keys, limit=PAGE_KEYS)
+    key_ids = [key.key_id or "" async for page in pages for key in page.keys]
+    keys, failures = await _for_each([one for one in key_ids if one.startswith("mrk-")], describe)
+    preview = Preview(
+        failures=failures, warnings=[f"{key} is skipped: it can't be described" for key in sorted(failures)]
+    )
+    for key in keys:
+        config = key.multi_region_configuration
+        if config.multi_region_key_type != "PRIMARY":
+            continue
+        if any(one.region == region for one in config.replica_keys or ()) != has_replica:
+            if has_replica:
+                preview.warnings.append(f"{key.key_id} is skipped: it has no replica in {region}")
+        elif key.key_state == "Enabled":
+            preview.effects[key.key_id] = effect
+        else:
+            preview.warnings.append(f"{key.key_id} is skipped: its state is {key.key_state}")
+    return preview
+
+
 def _replicate(options: argparse.Namespace, output: Output) -> None:
+    region = _target_region(options, options.replica_region)
     tags = tuple(keycluster.Tag(tag_key=name, tag_value=value) for name, value in map(pair, options.tag))
     policy = None if options.policy is None else read_document(options.policy)
 
-    async def act(client: "KeyClient", key: str) -> Any:
-        response = await client.replicate_key(
-            key_id=key,
-            replica_region=options.replica_region,
-            description=options.description,
-            policy=policy,
-            tags=tags or None,
+    async def call(client: "KeyClient", key: str) -> Any:
+        return await client.replicate_key(
+            key_id=key, replica_region=region, description=options.description, policy=policy, tags=tags or None
         )
+
+    async def find(client: "KeyClient", _: argparse.Namespace) -> Preview:
+        if policy is not None:
+            await warn_of_unknown_keys(None, policy, "KEY")
+        which = "the default key policy, not its primary's" if policy is None else f"the policy in {options.policy}"
+        return await _preview_primaries(client, region, f"{region} will get a replica with {which}", has_replica=False)
+
+    def lines(created: list[Any]) -> list[str]:
+        return [one.replica_key_metadata.arn for one in created] or ["no key was replicated"]
+
+    if options.all:
+        _change_keys(options, output, find, call, lines)
+        return
+
+    async def act(client: "KeyClient", key: str) -> Any:
+        response = await call(client, key)
         if policy is not None:
             await warn_of_unknown_keys(None, policy, "KEY")
         return response
@@ -97,15 +171,32 @@ def _replicate(options: argparse.Namespace, output: Output) -> None:
 
 
 def _set_primary(options: argparse.Namespace, output: Output) -> None:
-    region = options.primary_region
+    region = _target_region(options, options.primary_region)
+    if options.all:
+        _set_all_primaries(options, output, region)
+        return
     response, name = with_key(
         options, lambda client, key: client.update_primary_region(key_id=key, primary_region=region)
     )
     output.result(response, lines=[f"the primary of {name} moves to {region}"])
 
 
+def _set_all_primaries(options: argparse.Namespace, output: Output, region: str) -> None:
+    async def move(client: "KeyClient", key: str) -> dict[str, str]:
+        await client.update_primary_region(key_id=key, primary_region=region)
+        return {"KeyId": key}
+
+    _change_keys(
+        options,
+        output,
+        lambda client, _: _preview_primaries(client, region, f"the primary will move to {region}", has_replica=True),
+        move,
+        lambda moved: [f"the primary of {one['KeyId']} moves to {region}" for one in moved] or ["no primary was moved"],
+    )
+
+
 def _related(options: argparse.Namespace, output: Output) -> None:
-    keys = with_client(options, lambda client: related_keys(client, options.related_region))
+    keys = with_client(options, lambda client: related_keys(client, options.related_region, single_copies=True))
     if options.problems:
         if any(key.is_listed is None for key in keys):
             raise CommandFailed("release 0.3.0 doesn't report problems", hint="upgrade all nodes of this region")
@@ -234,8 +325,28 @@ async def _preview_readmission(client: "KeyClient", options: argparse.Namespace)
     return Preview({key.key_id: f"{effect}, although it was dropped" if key.is_dropped else effect for key in keys})
 
 
+def _accept_single_copy(options: argparse.Namespace, output: Output) -> None:
+    _change_keys(
+        options,
+        output,
+        _preview_single_copies,
+        lambda client, key: client.accept_single_copy(key_id=key),
+        lambda accepted: (
+            [f"{one.key_id} isn't reported as a single copy" for one in accepted]
+            or [f"no key has lost its second copy in {options.replica_region}"]
+        ),
+    )
+
+
+async def _preview_single_copies(client: "KeyClient", options: argparse.Namespace) -> Preview:
+    keys = await related_keys(client, options.replica_region, _named_key(options), single_copies=True)
+    effect = "the key will stay without a replica, and `status` will no longer name it"
+    return Preview({key.key_id: effect for key in keys if key.is_single_copy})
+
+
 def _named_key(options: argparse.Namespace) -> str | None:
-    return None if options.key_id is None else str(options.key_id).rpartition("/")[2]
+    key_id = getattr(options, "key_id", None)
+    return None if key_id is None else str(key_id).rpartition("/")[2]
 
 
 _Results = tuple[list[Any], dict[str, str]]
@@ -263,6 +374,7 @@ def _change_keys(
     preview, (responses, failures) = with_client(options, act)
     if options.dry_run:
         return
+    failures |= preview.failures
     failed = [f"{key} failed: {error}" for key, error in sorted(failures.items())]
     warnings = {"Warnings": preview.warnings} if preview.warnings else {}
     output.result({"Keys": responses, "Failures": failures, **warnings}, lines=lines(responses) + failed)

@@ -19,7 +19,12 @@ from keycluster.cluster.schema.multi_region.links import (
     load_link,
 )
 from keycluster.cluster.schema.multi_region.records import is_restoring
-from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
+from keycluster.cluster.schema.multi_region.replicas import (
+    AcceptSingleCopy,
+    DropReplica,
+    PromoteReplica,
+    ReadmitReplica,
+)
 from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.state_machine.keys.imports import material_id_of
@@ -134,9 +139,10 @@ class History:
         return {one.region for one in (described.primary_key, *described.replica_keys)} - {name}
 
     def warns(self, *names):
-        """Release 0.3.0's `status` names no key. A rotation that is due or refused explains no disagreement."""
+        """Release 0.3.0's `status` names no key. A single copy, or a due or refused rotation, is no disagreement."""
         current = (name for name in names if self.regions[name].region.version >= 4)
-        return any(self.regions.causes(name) - {Cause.EXPOSED.name, Cause.OUTRANKED.name} for name in current)
+        unrelated = {Cause.EXPOSED.name, Cause.OUTRANKED.name, Cause.SINGLE_COPY.name}
+        return any(self.regions.causes(name) - unrelated for name in current)
 
     def at_primary(self, name, other):
         primary = self.rng.choice(self.regions.primaries() or [name])
@@ -411,6 +417,8 @@ class History:
                 self.note_admission(other)
             else:
                 self.succeeds(name, DropReplica(KEY, other))
+        elif cause is Cause.SINGLE_COPY:
+            self.succeeds(name, AcceptSingleCopy(KEY))
         elif cause is Cause.OUTRANKED:
             self.succeeds(name, DropReplica(KEY, other))
         elif cause in (Cause.ROTATION_UNDONE, Cause.EXPOSED):

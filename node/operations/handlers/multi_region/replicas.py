@@ -18,6 +18,7 @@ from keycluster.cluster.schema.multi_region.records import (
     related_keys,
 )
 from keycluster.cluster.schema.multi_region.replicas import (
+    AcceptSingleCopy,
     DropReplica,
     PromoteReplica,
     ReadmitReplica,
@@ -32,7 +33,7 @@ from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import error_of
 from keycluster.node.consensus.interface import ServerConsensus
-from keycluster.node.multi_region.problems import problems_of
+from keycluster.node.multi_region.problems import lost_copy_of, problems_of
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 from keycluster.node.operations.handlers.keys.policies import check_new_policy
@@ -83,6 +84,11 @@ async def readmit_replica(node: OperatorContext, call: OperatorCall) -> msgspec.
     return msgspec.msgpack.decode(response, type=admin.ReadmitReplicaResponse)
 
 
+async def accept_single_copy(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    response = await node.propose(call, AcceptSingleCopy(call.request.key_id))
+    return msgspec.msgpack.decode(response, type=admin.AcceptSingleCopyResponse)
+
+
 async def list_related_keys(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
     return await node.read(lambda view: related_keys_page(view, call.request, node.context.consensus.cluster_time()))
 
@@ -123,7 +129,7 @@ def related_keys_page(
 ) -> admin.ListRelatedKeysResponse:
     limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
     after, is_incomplete = request.marker or "", bool(request.include_unlisted) and may_lack_admissions(state)
-    if is_incomplete or request.with_settings:
+    if is_incomplete or request.with_settings or request.include_single_copies:  # No index has these keys.
         rows = state.scan(Table.KEYS, prefix=ROW_PREFIX, after=max(after.encode(), ROW_PREFIX), limit=limit + 1)
         key_ids = [KeyId(row.decode()) for row, _ in rows]
     else:
@@ -135,7 +141,7 @@ def related_keys_page(
             settings=_settings(key) if request.with_settings else None,
         )
         for key in keys
-        if request.include_unlisted or request.with_settings or request.related_region in shared_of(key).others
+        if is_incomplete or request.with_settings or _is_requested(key, request)
     )
     return admin.ListRelatedKeysResponse(keys=entries, next_marker=key_ids[limit - 1] if key_ids[limit:] else None)
 
@@ -148,6 +154,13 @@ def _settings(key: KeyRecord) -> admin.ReplicaSettings:
         materials=len(material_ids(key)),
         current_material_id=current_material_id(key),
     )
+
+
+def _is_requested(key: KeyRecord, request: admin.ListRelatedKeysRequest) -> bool:
+    shared, region = shared_of(key), request.related_region
+    if request.include_single_copies and lost_copy_of(key) == region:
+        return True
+    return region in (shared.known_regions if request.include_unlisted else shared.others)
 
 
 def _related_key_entry(
@@ -166,6 +179,7 @@ def _related_key_entry(
         is_dropped=is_dropped,
         may_be_outdated=is_outdated,
         problem="; ".join(problems) or None,
+        is_single_copy=lost_copy_of(key) == region or None,
     )
 
 
@@ -175,5 +189,6 @@ OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
     "PromoteReplica": promote_replica,
     "DropReplica": drop_replica,
     "ReadmitReplica": readmit_replica,
+    "AcceptSingleCopy": accept_single_copy,
     "ListRelatedKeys": list_related_keys,
 }

@@ -364,6 +364,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "UpdateRegionLink": partial(_on_link, AddAccounts=[OWNER]),
     "ConfirmRegionLink": _on_link,
     "RemoveRegionLink": _on_link,
+    "AcceptSingleCopy": _on_primary,
     "PromoteReplica": _on_primary,
     "DropReplica": partial(_on_primary, ReplicaRegion="near"),
     "ReadmitReplica": partial(_on_primary, ReplicaRegion="near"),
