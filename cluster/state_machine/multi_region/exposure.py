@@ -8,8 +8,7 @@ from collections.abc import Iterable
 
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.keys.records import Drop, KeyRecord, Provenance
-from keycluster.cluster.state_machine.multi_region.membership import roster_of
-from keycluster.cluster.state_machine.multi_region.settle import shared_of, with_config, with_shared
+from keycluster.cluster.state_machine.multi_region.settle import roster_of, shared_of, with_config, with_shared
 from keycluster.cluster.types import ClusterTime
 
 

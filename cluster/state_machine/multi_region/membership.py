@@ -1,11 +1,13 @@
-"""Changes a key's roster: by this region's own commands, and by as much of a report as its sender may decide."""
+"""Changes a key's roster: by this region's own commands, and by as much of a report as its sender may decide.
+
+Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
+"""
 
 from collections.abc import Iterator
 
 from msgspec.structs import astuple, replace
 
-from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion, Rank
+from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, Rank
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX
 from keycluster.cluster.schema.multi_region.reports import KeyReport
@@ -17,16 +19,10 @@ from keycluster.cluster.schema.multi_region.roster import (
     Stage,
 )
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.state_machine.multi_region.settle import shared_of, with_shared
+from keycluster.cluster.state_machine.multi_region import version_3_peers
+from keycluster.cluster.state_machine.multi_region.settle import roster_of, shared_of, with_shared
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import LimitExceededException
-
-
-def roster_of(key: KeyRecord) -> Roster:
-    roster = shared_of(key).roster
-    if roster is None:
-        raise InvariantBroken(f"key {key.key_id} has no roster")
-    return roster
 
 
 def with_roster(key: KeyRecord, roster: Roster) -> KeyRecord:
@@ -46,6 +42,8 @@ def with_entry(key: KeyRecord, region: str, **fields: object) -> KeyRecord:
 def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: ClusterTime) -> KeyRecord:
     """Returns the key with a new admission of the region, which overrides the drops that are known here."""
     shared, known = shared_of(key), roster_of(key).entry(region)
+    # M1. Otherwise: B's replica is deleted, and A offers another while its clocks are slow. The old entry wins the
+    # merge, so B stays gone.
     generation = max(now, 1 + max(known.generation, shared.related_in(region).generation, roster_of(key).horizon))
     fields = {"region_id": region_id, "sponsor": shared.region, "overrides": known.dropped}
     return with_entry(key, region, generation=generation, stage=stage, **fields)
@@ -53,6 +51,9 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
 
 def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
     """Orders configurations. A dropped primary's lose to all others, and its readmission doesn't revive them."""
+    # M6. With the rank alone: A drops B, B promotes itself, and C, which has missed the drop, follows B. C reports that
+    # higher rank, and A steps down for the region that it has dropped. Without `is_alone` and `tenure`, the same
+    # happens when A readmits B.
     primary = roster.entry(config.primary)
     return config.primary not in roster.expelled, not config.is_alone, config.tenure >= primary.dropped, config.rank
 
@@ -63,13 +64,17 @@ def with_senders_entry(
     """Merges a region's statement about itself. It can accept an offer or reveal its drop, but not readmit itself."""
     roster = roster_of(key)
     known = roster.entry(region)
+    # M3. Otherwise: B is rebuilt and gets a new replica. The old B returns, and its report rebinds the entry to it.
     if not known.is_for(region_id):
         return key
     if report.roster is None:
-        has_joined = known.is_listed and _has_joined_without_roster(shared_of(key), report, known)
+        has_joined = known.is_listed and version_3_peers.has_joined(shared_of(key), report, known)
         return with_entry(key, region, stage=Stage.JOINED, region_id=region_id) if has_joined else key
     claim = report.roster.entry(region)
+    # M2. Otherwise: A no longer lists B. B reports the entry that it still has, and is a member again.
     if claim.is_for(region_id) and report.roster.knows(region) and (known.is_listed or _is_missed(state, key, claim)):
+        # M2. Without the cap: A drops B. B reports an admission that overrides any drop to C, which still lists it. C
+        # then ignores A's drop, and goes on sharing material with B.
         overrides, generation = min((claim.overrides, claim.generation), (known.overrides, known.generation))
         capped = replace(claim, region_id=region_id, overrides=overrides, generation=generation)
         return with_roster(key, roster.merged(vetted(capped, known, here=shared_of(key).region)))
@@ -77,20 +82,15 @@ def with_senders_entry(
 
 
 def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
-    """Whether to believe an unknown admission: its sponsor may have been lost, or this region restored.
-
-    A restore also loses drops. They are repeated before a held link is confirmed, but not before a new link.
-    """
+    """Whether to believe an unknown admission: its sponsor may have been lost, or this region restored."""
     roster, link = roster_of(key), load_link(state, claim.region)
+    # M7. If no claim counted: A replicates to C, and is lost before B hears of it. B is promoted, and rotates without
+    # C. M2 limits this to regions that can't have been dropped, and whose sponsor is still a member.
     if roster.knows(claim.region) or roster.horizon or not roster.entry(claim.sponsor).is_listed:
         return False
+    # M2. Otherwise: A admits B, drops it, is restored from before both, and links B again. B presents A's admission.
+    # Operators repeat lost drops before they confirm a held link, but not before they create a new one.
     return claim.sponsor != shared_of(key).region or (link is not None and link.is_restoring)
-
-
-def _has_joined_without_roster(shared: MultiRegion, report: KeyReport, known: Admission) -> bool:
-    config, related = report.config, shared.related_in(known.region)
-    has_seen_offer = config.rank >= shared.config.rank or 0 < related.offered_at <= config.revision
-    return known.stage is Stage.JOINED or (has_seen_offer and known.region in config.members)
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
@@ -108,40 +108,44 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
         ours, theirs = (roster, shared.config), (report.roster, report.config)
         entries = {
             *_believed(key, report.roster, sender=region),
-            *_possible_drops(*ours, *theirs),
-            *_possible_drops(*theirs, *ours),
+            *version_3_peers.possible_drops(*ours, *theirs),
+            *version_3_peers.possible_drops(*theirs, *ours),
         }
         horizon = report.roster.horizon
     elif precedence(report.config, roster) > precedence(shared.config, roster):
-        entries, horizon = {*_entries_for_members(key, report.config, region)}, report.config.revision
+        entries, horizon = {*version_3_peers.entries_for_members(key, report.config, region)}, report.config.revision
     else:
         return key
     merged = roster
     for entry in sorted(entries - {*roster.entries}, key=astuple):
+        # M2: the sender's own entry would bypass the cap in `with_senders_entry`.
         if entry.region != region and _fits(state, merged, entry):
             merged = merged.merged(entry)
     return with_roster(key, replace(merged, horizon=max(roster.horizon, horizon)))
 
 
 def _believed(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
-    """Yields the reported entries, except hearsay that would list a region which may have been dropped.
-
-    A new replica, or one that has missed the drop, may have that entry from the dropped region itself.
-    """
+    """Yields the reported entries, except hearsay that would list a region which may have been dropped."""
     shared, roster = shared_of(key), roster_of(key)
     for entry in reported.entries:
         known = roster.entry(entry.region)
-        may_be_dropped = not known.is_listed and (roster.horizon or known.dropped)
-        is_from_version_3 = not known.dropped and (not entry.sponsor or entry.generation <= roster.horizon)
-        author = shared.config.primary if is_from_version_3 else entry.sponsor
-        if entry.stage > Stage.JOINED or not may_be_dropped or author == sender or entry.region == shared.region:
+        is_about_us = entry.region == shared.region
+        would_list = entry.stage <= Stage.JOINED
+        # Version 3 left no trace of a drop, so under a horizon any unlisted region may have been dropped.
+        may_be_dropped = not known.is_listed and (known.dropped != 0 or roster.horizon != 0)
+        is_hearsay = would_list and may_be_dropped and version_3_peers.admitted_by(key, entry) != sender
+        # M4. Otherwise: A drops B. B continues alone, admits itself, and creates a replica in C. A admits C, whose
+        # report lists B. A lists B again, and sends it the next material.
+        if is_about_us or not is_hearsay:
             yield vetted(entry, known, here=shared.region)
         elif entry.dropped:
+            # M1: a drop counts from any member, even if the admission beside it doesn't.
             yield replace(known, dropped=entry.dropped)
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
     """Returns another region's entry, without this region as the sponsor of an admission that it doesn't remember."""
+    # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
     return entry if is_own or entry.sponsor != here else replace(entry, sponsor=entry.region)
 
@@ -162,41 +166,18 @@ def lists_more(key: KeyRecord, report: KeyReport) -> bool:
 
 def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
     """Whether the sender of a report that has been applied may get material."""
+    # M5. Otherwise: A has dropped B, but C lists B by an admission that A doesn't believe. C pulls A's new material,
+    # and B pulls it from C.
     is_merged = knows_own_admission(key, report, region=region, region_id=region_id)
     return shared_of(key).shares_with(region, region_id) and is_merged and agrees_on_members(key, report)
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
     """Entries beyond the limits are skipped. Refusing the report would also refuse the drop of their author."""
+    # M13. Otherwise: a stolen B fills A's and C's rosters with different invented regions. Their union is too large, so
+    # C refuses the report in which A drops B.
     if entry.is_listed and not roster.entry(entry.region).is_listed and len(roster.listed) >= MEMBERS_MAX:
         return False
     if len(roster.entries) < UNLINKED_ENTRIES_MAX or roster.knows(entry.region):
         return True
     return load_link(state, entry.region) is not None
-
-
-def _possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Unlists the regions in `roster` that version 3 may have dropped from `other`, unless `other` is merely behind."""
-    if other.horizon and not _descends(config, others_config):
-        for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
-            if entry.generation <= other.horizon and not other.entry(entry.region).is_dropped:
-                yield replace(entry, stage=Stage.UNLISTED)
-
-
-def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
-    """Whether the configuration's writer knew the earlier one. Promotions can fork the history."""
-    return config.rank > earlier.rank and (not config.promotions or config.rank[:-1] == earlier.rank[:-1])
-
-
-def _entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Iterator[Admission]:
-    """Yields the entries that make the roster follow a configuration of version 3, unless that could undo a drop."""
-    shared, roster = shared_of(key), roster_of(key)
-    previous, is_ahead = shared.related_in(sender).members, _descends(config, shared.config)
-    for region in sorted({*config.members} ^ {*roster.listed}):
-        known = roster.entry(region)
-        # A promoted primary may have missed a drop, and then goes on listing that region.
-        is_added = not config.promotions or region not in roster.expelled or (bool(previous) and region not in previous)
-        if known.is_listed or not ((is_ahead and is_added) or region == shared.region):
-            yield replace(known, stage=Stage.UNLISTED)
-        elif not known.is_dropped:
-            yield replace(known, generation=known.generation + 1, stage=Stage.JOINED, region_id="")

@@ -1,29 +1,32 @@
-"""Computes a key's record after a linked region's report, or its response that it has no related key."""
+"""Computes a key's record after a linked region's report, or its response that it has no related key.
+
+Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
+"""
 
 from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, KeyState, MultiRegion, Refusal, RelatedKey
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, MultiRegion, Refusal, RelatedKey
 from keycluster.cluster.schema.multi_region.records import is_restoring
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport
 from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.material import without_foreign
-from keycluster.cluster.state_machine.multi_region import materials
+from keycluster.cluster.state_machine.multi_region import materials, version_3_peers
 from keycluster.cluster.state_machine.multi_region.exposure import with_disputes
 from keycluster.cluster.state_machine.multi_region.membership import (
     agrees_on_members,
     knows_own_admission,
     lists_more,
     precedence,
-    roster_of,
     with_entry,
     with_other_entries,
     with_roster,
     with_senders_entry,
 )
 from keycluster.cluster.state_machine.multi_region.settle import (
+    roster_of,
     shared_of,
     with_config,
     with_listed_members,
@@ -38,9 +41,10 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
     """Raises KmsError to refuse the report's offer."""
     before = shared_of(key)
     if report.roster is None:
-        report = replace(report, config=_upgraded_config(key, report.config))
+        report = replace(report, config=version_3_peers.upgraded_config(key, report.config))
     region, region_id = body.region, body.region_id
     key = with_senders_entry(transition.state, key, report, region=region, region_id=region_id)
+    # M3. Otherwise: A drops B. B promotes itself and drops A and C, and its next report expels both.
     if not roster_of(key).entry(region).admits(region_id):
         if report.offer is not None:
             raise AlreadyExistsException(
@@ -48,21 +52,28 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
                 f"run `keycluster key readmit-replica {region}`."
             )
     elif knows_own_admission(key, report, region=region, region_id=region_id):
+        # M3. Without the condition above, the same happens as soon as A readmits B, by a report that B sent earlier.
         key = with_other_entries(transition.state, key, report, region=region)
         if not body.acknowledges:  # Refusing a response would only keep this region's request in the queue.
-            _check_offer_of_version_3(transition, key, report)
+            version_3_peers.check_offer(transition, key, report)
         key = _accept_offer(transition, key, report, before)
+        # M1. A command has one audit event, and a replay needs the drop's. If the material came with it, its RotateKey
+        # event would be lost. The changed roster queues the key, so the material comes again.
         if body.materials and before.roster is not None and before.roster.expelled != roster_of(key).expelled:
-            # A command has one audit event. The changed roster queues the key, so the material comes again.
             body = replace(body, materials=(), lacks_more=True)
+        # M5. Otherwise: A, which has dropped B, sends material to C. Meanwhile C comes to list B through a fourth
+        # region. C stores the material, and B pulls it.
         if body.materials and lists_more(key, report):
             body = replace(body, materials=(), lacks_more=True)
+        # M5. Otherwise: C still shares with B, which A has dropped. C rotates, and A silently encrypts with material
+        # that B has.
         if agrees_on_members(key, report):
             key = _merge_members_state(transition, key, body, report)
         else:
             key = with_disputes(key, _contested(key, report))
     elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
-        # Two regions may have readmitted each other.
+        # The exception to M3. Otherwise: A and B drop and then readmit each other. Each ignores the other's reports
+        # until that one knows of its readmission, so neither learns it.
         key = with_roster(key, roster_of(key).merged(own))
     return _conclude(transition, _note_report(key, body, report), before)
 
@@ -79,30 +90,14 @@ def _contested(key: KeyRecord, report: KeyReport) -> list[str]:
     ]
 
 
-def _upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
-    """Infers the fields that a region of version 3 doesn't send."""
-    own = shared_of(key).config
-    if config.rank[:-1] != own.rank[:-1]:
-        return replace(config, tenure=roster_of(key).entry(config.primary).overrides)
-    is_discarded = config.current == own.current and config.pending != own.pending
-    return replace(config, tenure=own.tenure, is_alone=own.is_alone, discarded=own.pending if is_discarded else b"")
-
-
-def _check_offer_of_version_3(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Refuses an offer that can't override this region's drop, or the primary would keep waiting for its replica."""
-    if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
-        raise AlreadyExistsException(
-            f"{transition.arn(key)} still exists, and release 0.3.0 can't undo its drop. Upgrade region "
-            f"{report.offer.call.region}, or move the primary, and try again."
-        )
-
-
 def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:
     """Lets an existing key rejoin, unless that would change it: the caller has no permission in this region."""
     offer, own = report.offer, roster_of(key).entry(before.region)
     is_new = not before.is_member if report.roster is None else own.stage is Stage.OFFERED
     if offer is None or not is_new or not own.is_listed or not own.is_for(before.region_id):
         return key
+    # M11. Otherwise: A drops B, and a caller replicates to B again with a stricter policy. The old replica gets all new
+    # material under its old policy.
     if (offer.policy, offer.description, offer.tags) != (key.policy, key.description, key.tags):
         difference = "has another policy, description or tags than requested"
     elif key.state is not KeyState.ENABLED:
@@ -120,7 +115,9 @@ def _merge_members_state(
 ) -> KeyRecord:
     shared, roster = shared_of(key), roster_of(key)
     theirs, ours = precedence(report.config, roster), precedence(shared.config, roster)
-    if not shared.is_member:  # A dropped primary continues alone. A dropped replica only learns who the primary is.
+    # M6. A dropped primary continues alone, and a dropped replica only learns who the primary is. Otherwise: A hands
+    # its role to B, and is outranked by C, which drops B. A late report makes the dropped B a primary.
+    if not shared.is_member:
         is_foreign = shared.region not in (shared.config.primary, report.config.primary)
         return with_shared(key, config=report.config) if theirs > ours and is_foreign else key
     if theirs > ours:
@@ -128,8 +125,7 @@ def _merge_members_state(
     key = materials.merge(transition, key, body, report)
     if theirs >= ours:
         return note_agreement(transition, key, body, report)
-    if report.roster is None and report.config.rank > shared.config.rank and _may_configure(transition, key):
-        # The sender follows a dropped region, and version 3 only compares ranks.
+    if version_3_peers.follows_dropped_primary(key, report) and _may_configure(transition, key):
         return with_config(key, transition.now, promotions=report.config.promotions + 1)
     return key
 
@@ -138,10 +134,12 @@ def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyRepor
     """Ends whatever waited for the sender to have the key's configuration: a creation, a handover or its return."""
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
+    # M12. Otherwise: a new replica is enabled after its first page of materials, and can't decrypt with the others.
     if has_all and report.is_complete and (key.backing_keys or key.imported is not None):
         key = with_shared(key, is_complete=True)
     if region == shared.predecessor:
         key = with_shared(key, predecessor="")
+    # M12. Otherwise: a lost primary returns, and rotation never waits for it again.
     if has_all and region in shared.config.lost and _may_configure(transition, key):
         key = with_config(key, transition.now, lost=tuple(one for one in shared.config.lost if one != region))
     return key
@@ -151,6 +149,8 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
     """Stores the report as the region's latest, unless it is late. After a restore it replaces any earlier one."""
     shared, region = shared_of(key), body.region
     known, roster = shared.related_in(region), report.roster
+    # M7. Without the clock: B cancels its deletion, and a late report announces it again. Without the incarnation: B is
+    # restored, its clock goes back, and A goes on believing that B has the pending material.
     if (known.region_id, known.incarnation) == (body.region_id, body.incarnation) and report.clock < known.clock:
         return key
     is_member = shared.shares_with(region, body.region_id)
@@ -178,12 +178,14 @@ def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport
     before, region = shared_of(key), body.region
     known, entry = before.related_in(region), roster_of(key).entry(region)
     if body.refusal is not None:
+        # M9: a refusal only ends an open offer. Otherwise it would write off a replica that B has accepted since.
         if known.offer is not None:
             refusal = replace(body.refusal, region=region)
             key = with_config(with_entry(key, region, stage=Stage.GONE), transition.now, refusal=refusal)
     elif _proves_deletion(transition, key, body):
         key = with_related(with_entry(key, region, stage=Stage.GONE), RelatedKey(region))
     else:
+        # M9. A replica can't tell whether the primary's offer to a third region is lost, or still on its way.
         is_expected = entry.is_listed and (
             entry.stage is Stage.JOINED or before.config.primary in (region, before.region)
         )
@@ -208,13 +210,18 @@ def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> Ke
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)
     has_stepped_down = config.handover is not None and config.handover.region == shared.region
+    # M8. Otherwise: A hands its role to B, whose key is deleted before it hears of that, and no primary is left. A
+    # restored A waits, because B may have passed the role on.
     if has_stepped_down and not restoring and not shared.has_key_in(config.primary):
         key = with_config(key, transition.now, **retaken_role(shared))
+    # M12. Otherwise: B binds imported material that only it has, and is dropped. A asks for its import permanently.
     if before.roster is not None and not {*before.roster.listed} <= {*roster.listed}:
         key = without_foreign(key)
     key = with_listed_members(key, transition.now, may_configure=not restoring)
     if key.state is not KeyState.PENDING_REPLICA_DELETION:
         return key
+    # M10. Otherwise: A's deletion waits for B's replica. B promotes itself, or a member drops B. A has no replica to
+    # wait for now, so a message has started its deletion.
     if shared.holds_deletion:
         everybody = (entry.region for entry in roster.entries if entry.region != shared.region)
         return with_shared(key, holds_deletion=not (shared.is_primary and _are_deleted(key, everybody)))
@@ -226,6 +233,7 @@ def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> Ke
 def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
     """Whether their keys are gone. Another region's word isn't proof while a key's own last report stands."""
     roster = roster_of(key)
+    # M10. Otherwise: a stolen B reports C's replica and its own as deleted, and A's deletion begins.
     is_any_left = any(one.region_id and not roster.entry(one.region).is_dropped for one in shared_of(key).related)
     return not is_any_left and all(roster.entry(region).stage is Stage.GONE for region in regions)
 

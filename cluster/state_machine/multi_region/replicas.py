@@ -42,6 +42,7 @@ from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import membership, version_3
 from keycluster.cluster.state_machine.multi_region.exposure import with_disputes
 from keycluster.cluster.state_machine.multi_region.settle import (
+    roster_of,
     shared_of,
     upgraded,
     with_config,
@@ -276,7 +277,7 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
     check_not_restoring(transition.state, key)
     link = check_link(transition.state, body.replica_region, key.account)
     admitted = upgraded(key, transition.region)
-    shared, entry = shared_of(admitted), membership.roster_of(admitted).entry(link.region)
+    shared, entry = shared_of(admitted), roster_of(admitted).entry(link.region)
     _check_namesake(link, entry, body.region_id)
     members = (one for one in shared.related if shared.shares_with(one.region, one.region_id))
     # A member that has missed the admission needs one at first hand, and may have no link to that region itself.

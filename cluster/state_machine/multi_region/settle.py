@@ -1,4 +1,7 @@
-"""Derives the consequences of any write to a multi-Region key. `Transition.put_key` calls it, so none is forgotten."""
+"""Derives the consequences of any write to a multi-Region key. `Transition.put_key` calls it, so none is forgotten.
+
+Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
+"""
 
 from typing import Any
 
@@ -30,6 +33,13 @@ def shared_of(key: KeyRecord) -> MultiRegion:
     return key.multi_region
 
 
+def roster_of(key: KeyRecord) -> Roster:
+    roster = shared_of(key).roster
+    if roster is None:
+        raise InvariantBroken(f"key {key.key_id} has no roster")
+    return roster
+
+
 def with_shared(key: KeyRecord, **fields: Any) -> KeyRecord:
     return replace(key, multi_region=replace(shared_of(key), **fields))
 
@@ -43,6 +53,7 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
     """Returns the key with a new revision of its configuration, unless `fields` change nothing."""
     shared = shared_of(key)
     before, config = shared.config, replace(shared.config, **fields)
+    # M6: `precedence` needs to know whether the primary got its role before or after its latest drop.
     if "primary" in fields and shared.roster is not None:
         config = replace(config, tenure=shared.roster.entry(config.primary).overrides, is_alone=not shared.is_member)
     if config.pending == config.discarded:  # It was imported again.
@@ -76,8 +87,11 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
     roles = (config.primary,) if config.handover is None else (config.primary, config.handover.region)
     members = tuple(sorted({*shared.roster.listed, *roles}))
     lost = tuple(one for one in config.lost if one in members and one != config.primary)
+    # M8, as in `settle`.
     if not (shared.is_primary and may_configure) or shared.is_outranked:
         return with_shared(key, config=replace(config, members=members, lost=lost))
+    # M12. Otherwise: A begins a rotation, hands its role to B, and is dropped before B has pulled the material. B waits
+    # for that material permanently.
     is_kept = any(one.ready == config.pending and one.region in members for one in shared.related)
     pending = config.pending if is_kept or {*config.members} <= {*members} else obtainable_pending(key)
     return with_config(key, now, members=members, lost=lost, pending=pending)
@@ -100,11 +114,10 @@ def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
 
 
 def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary with a configuration that makes its replicas erase this pending material.
-
-    A restored primary may have forgotten a rotation to it.
-    """
+    """Returns the primary with a configuration that makes its replicas erase this pending material."""
     pending = shared_of(key).config.pending
+    # M8. Otherwise: A rotates to imported material, and is restored from before that. A caller deletes the material as
+    # pending, and the replicas erase it although it has encrypted data.
     if is_restoring(state, key.account):
         return key
     return with_config(key, now, discarded=material, pending=b"" if pending == material else pending)
@@ -114,11 +127,16 @@ def settle(
     state: StateWriter, key: KeyRecord, before: KeyRecord | None, now: ClusterTime, index: LogIndex
 ) -> KeyRecord:
     """Returns the record to store in place of `before`, and queues it for the regions that need it."""
+    # M8. Otherwise: A rotates, and is restored from before that. Its next write gives the old configuration the highest
+    # revision, and all regions go back to the old material.
     may_configure = shared_of(key).is_primary and (before is None or not is_restoring(state, key.account))
     key = _forget_former_members(with_listed_members(key, now, may_configure=may_configure))
     if may_configure and not shared_of(key).is_outranked:
         key = with_config(key, now, rotation_period_days=key.rotation_period_days, rotation_next=key.rotation_next)
+        # M12. Otherwise: B becomes the primary before it has pulled the latest material, and its next revision undoes
+        # that rotation.
         if _has_configured_materials(key, before):
+            # M12. If it didn't wait: A encrypts with new material, and is lost before B has pulled it.
             rotated = finishable_rotation(key)
             key = with_own_materials(key if rotated is None else make_current(key, rotated), now)
     key = _forget_ended_disputes(_settle_deletion(key, now))
@@ -136,6 +154,7 @@ def settle(
 def _forget_former_members(key: KeyRecord) -> KeyRecord:
     shared = shared_of(key)
     others = shared.others
+    # M7. An unlisted region's report stays. Otherwise `status` couldn't name a replica that a restore has left out.
     known = (one for one in shared.related if one.region in others or one.region_id)
     related = (one if _is_offering(shared, one.region) else replace(one, offer=None) for one in known)
     predecessor = shared.predecessor if shared.is_primary and shared.predecessor in others else ""
@@ -174,6 +193,8 @@ def _is_offering(shared: MultiRegion, region: str) -> bool:
     if shared.roster is None or not shared.is_primary:
         return shared.is_primary
     entry = shared.roster.entry(region)
+    # M11. Otherwise: A's offer to B is overtaken by a drop, or by another primary's offer. A goes on sending it, and B
+    # creates a replica with a policy that is no longer wanted.
     return entry.stage is Stage.OFFERED and entry.is_listed and entry.sponsor in ("", shared.region)
 
 
@@ -199,6 +220,7 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
         return with_shared(key, deletion_window_days=None, holds_deletion=False)
     days = shared.deletion_window_days or DELETION_WINDOW_DAYS_DEFAULT
     key = with_shared(key, deletion_window_days=days)
+    # M10. Otherwise: the primary is deleted before its replicas, which then can't be rotated or replicated.
     if shared.outlives_replicas:
         return replace(key, state=KeyState.PENDING_REPLICA_DELETION, deletion_at=None)
     return replace(key, state=KeyState.PENDING_DELETION, deletion_at=key.deletion_at or ClusterTime(now + days * DAY))
