@@ -147,7 +147,8 @@ def test_all_keys_are_replicated_and_moved_and_a_single_copy_is_named_until_it_i
     assert (first in printed, second in printed, replicas(pair.away, first)) == (False, True, [HOME])
     assert "mrk-" not in pair.run(f"key related {HOME} --problems", OTHER)[0]
     for words in (first, f"{first} {OTHER} --all", f"{first} {OTHER} --dry-run"):
-        assert pair.shell.run(f"key replicate {words}")[0] == 2
+        with pytest.raises(SystemExit, match="2"):
+            pair.shell.run(f"key replicate {words}")
 
 
 def restore_home(tmp_path, request):

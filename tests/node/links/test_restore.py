@@ -1,10 +1,14 @@
 """A restored region holds its links until they are confirmed, and then supersedes its original."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
+from msgspec.structs import replace
 
 from keycluster import errors
 from keycluster.cluster.schema.multi_region.links import LinkState
+from keycluster.cluster.state_machine.multi_region import links
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import (
@@ -22,13 +26,22 @@ from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_p
 REVOKED = "999999999999"
 
 
+def start_in_the_future(transition, link):
+    links.put_link(transition.state, replace(link, state=LinkState.SYNCING, incarnation=2 * transition.now))
+
+
 @pytest.mark.slow
-async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path):
+@pytest.mark.parametrize("had_fast_clocks", [False, pytest.param(True, marks=pytest.mark.nightly)])
+async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path, had_fast_clocks):
     async with linked_regions(tmp_path) as (east, west), region_in_process(tmp_path, EAST) as copy:
         async with operator_of(east) as operator:
             await operator.update_region_link(peer_region=WEST, add_accounts=[REVOKED])
             backup = await backup_of(operator, tmp_path / "backup")
             original = await operator.offer_region_link(peer_region=WEST)
+            if had_fast_clocks:
+                with patch.object(links, "_start_incarnation", start_in_the_future):
+                    await operator.confirm_region_link(peer_region=WEST)
+                await until_state(east, WEST, LinkState.ACTIVE)
         config = copy.configure("m0")
         await trio.to_thread.run_sync(
             lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())

@@ -1,4 +1,4 @@
-"""Seeded histories of restores, rebuilds, promotions, drops and changes to links, over three state machines."""
+"""Seeded histories of restores, rollbacks, clock jumps and operators' actions, over three state machines."""
 
 from itertools import product
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.cluster import disaster_history as rules
 from tests.support.cluster.disaster_history import History
-from tests.support.cluster.related_regions import REGIONS, A, B, C, replicate
+from tests.support.cluster.history_kinds import KINDS, drop_by_version_3
 from tests.support.full import FULL
 
 pytestmark = pytest.mark.slow
@@ -21,6 +21,21 @@ def explain(seed, violations):
 def test_no_history_breaks_a_rule(first_seed):
     for seed in range(first_seed, first_seed + BATCH):
         violations = History(seed).run()
+        assert not violations, explain(seed, violations)
+
+
+@pytest.mark.parametrize("first_seed", range(0, 300 if FULL else BATCH, BATCH))
+@pytest.mark.parametrize("kind", ["clock-jumps", "unnoticed-rollbacks", "rivals", "secession", "theft"])
+def test_no_history_with_further_faults_breaks_a_rule(kind, first_seed):
+    for seed in range(first_seed, first_seed + (BATCH if FULL else 10)):
+        violations = KINDS[kind](seed)
+        assert not violations, explain(seed, violations)
+
+
+@pytest.mark.parametrize("versions", [(4, 4, 4), (5, 4, 5), (4, 5, 4)], ids=str)
+def test_no_history_with_regions_of_version_4_breaks_a_rule(versions):
+    for seed in range(BATCH if FULL else 6):
+        violations = History(seed, versions=versions, upgrades=seed % 2 == 1).run()
         assert not violations, explain(seed, violations)
 
 
@@ -42,18 +57,8 @@ def test_keys_that_a_drop_by_version_3_has_separated_need_not_agree(seed):
 @pytest.mark.parametrize("first_seed", range(0, 2_000 if FULL else BATCH, BATCH))
 def test_a_drop_by_version_3_survives_the_upgrade_whatever_the_other_regions_believe(first_seed):
     for seed in range(first_seed, first_seed + BATCH):
-        history = History(3 * seed + 1, versions=(3, 3, 3))  # These seeds have generated material.
-        for other in (B, C):
-            history.regions.run(A, replicate(other))
-        actions = [history.send, history.receive, history.synchronise, history.promote, history.hand_over]
-        history.take_steps(actions, 4)
-        history.take_steps([history.drop], 1)
-        for name in REGIONS:
-            history.step(history.upgrade, name, name)
-        history.take_steps([history.rotate], 2)
-        history.take_steps([*actions, history.rotate, history.relink], 8)
-        history.become_idle()
-        assert not history.violations, explain(seed, history.violations)
+        violations = drop_by_version_3(seed)
+        assert not violations, explain(seed, violations)
 
 
 @pytest.mark.timeout(300)

@@ -17,7 +17,12 @@ from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
 from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, material_ids, queue_update
-from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
+from keycluster.cluster.schema.multi_region.replicas import (
+    AcceptSingleCopy,
+    DropReplica,
+    PromoteReplica,
+    ReadmitReplica,
+)
 from keycluster.cluster.schema.multi_region.reports import KeyEvent
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
 from keycluster.cluster.schema.records import Table, decode_record, store
@@ -161,7 +166,7 @@ def test_a_stolen_region_can_exhaust_neither_the_counters_nor_the_roster():
 def test_a_late_report_of_a_deleted_replica_does_not_qualify_its_successor_as_primary():
     regions = with_replicas(B)
     late = regions.request(B, A)
-    regions[B].ok(ScheduleKeyDeletion(KEY, 7))
+    regions.run(B, ScheduleKeyDeletion(KEY, 7))
     regions.delete(B)
     regions.settle()
     regions[A].ok(replicate(B))
@@ -361,6 +366,7 @@ def test_a_primary_that_is_outranked_by_an_unreachable_region_names_each_remedy(
     assert regions[A].code(regions.rotation()) == "KMSInvalidStateException"
     assert regions.causes(A) == {"OUTRANKED", "EXPOSED"}
     regions.run(A, DropReplica(KEY, C), without=C)
+    regions[A].ok(AcceptSingleCopy(KEY))
     check_exposed_until_rotation(regions, A)
 
 
@@ -563,7 +569,7 @@ def test_foreign_imported_material_leaves_the_key_usable(remedy):
     if remedy == "import":
         assert regions.import_material(A, SECOND) is None
     else:
-        for body in (PromoteReplica(KEY), DropReplica(KEY, B)):
+        for body in (PromoteReplica(KEY), DropReplica(KEY, B), AcceptSingleCopy(KEY)):
             regions.run(A, body)
     regions.synchronise()
     assert (regions.key(A).current.id, regions.causes(A)) == (SECOND if remedy == "import" else FIRST, set())

@@ -191,7 +191,7 @@ async def test_a_dropped_replica_says_that_it_is_behind_until_it_is_readmitted(t
         await rotated(east, key_id)
         blob = (await east.encrypt(key_id=key_id, plaintext=b"secret")).ciphertext_blob
         await link(*regions)
-        await until_problems(regions[0], {})
+        await until_problems(regions[0], {("single_copy", WEST): 1})
         await until_problems(regions[1], {("dropped", EAST): 1})
         with pytest.raises(errors.KeyclusterError, match="may be behind its related keys"):
             await west.decrypt(ciphertext_blob=blob, timeout=1)

@@ -142,7 +142,7 @@ def test_late_messages_do_not_bring_back_a_deleted_replica():
     offer = regions.request(A, B)
     regions.exchange(A, B)
     materials = regions.deliver(regions.request(B, A))
-    regions[B].ok(ScheduleKeyDeletion(KEY, 7))
+    regions.run(B, ScheduleKeyDeletion(KEY, 7))
     assert regions.delete(B)
     regions.settle()
     assert regions.config(A).members == (A,)

@@ -4,8 +4,11 @@ The checks are the rules of docs/internals/decisions/multi-region-keys.md. They 
 callers and operators did, which is tracked here and not read from the rosters.
 """
 
+import dataclasses
 import random
 from itertools import combinations, permutations
+
+from msgspec.structs import replace
 
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL, DeleteImportedKeyMaterial
@@ -18,14 +21,14 @@ from keycluster.cluster.schema.multi_region.links import (
     UpdateRegionLink,
     load_link,
 )
-from keycluster.cluster.schema.multi_region.records import is_restoring
+from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, is_restoring
 from keycluster.cluster.schema.multi_region.replicas import (
     AcceptSingleCopy,
     DropReplica,
     PromoteReplica,
     ReadmitReplica,
 )
-from keycluster.cluster.schema.multi_region.roster import Stage
+from keycluster.cluster.schema.multi_region.roster import Admission, Stage
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.state_machine.keys.imports import material_id_of
 from keycluster.cluster.versions import KNOWN
@@ -47,18 +50,28 @@ STUCK = "rule 4: a rotation waits silently"
 DIVERGED = "rule 4: a key silently lacks material"
 NO_REMEDY = "rule 4: the remedies don't end the problems"
 CORRUPT = "rule 5: missing material reads as corruption"
+UNDROPPED = "M1: a report erased a drop"
+SELF_ADMITTED = "M2: a region's report changed its own admission"
+OBEYED = "M3: a dropped region's report changed another region's entry"
+SUPPLIED = "M5: a member that insists on a dropped region got material"
+STALE = "M7: a member's stored report isn't its latest"
+DECIDED = "M8: a restored key wrote a configuration before it had caught up"
+REJOINED = "M11: an existing key accepted an offer of a different one"
+INCOMPLETE = "M12: a new replica became usable without all material"
+UNHEARD = "M13: invented members kept a drop from spreading"
 
 
 class History:
     """`violations` maps each broken rule to the steps until then."""
 
     def __init__(self, seed, *, versions=(KNOWN.newest,) * 3, upgrades=False, faults=()):
-        """`faults` names further actions: "jump_clocks", "roll_back" or "roll_back_unnoticed"."""
+        """`faults` names further actions: the methods under "Faults"."""
         self.rng = rng = random.Random(seed)
         self.is_imported = seed % 3 == 0
         kind = {"is_imported": True, "backing": NO_BACKING_KEY} if self.is_imported else {}
         self.regions = RelatedRegions(versions=versions, **kind)
         self.upgrades, self.faults = upgrades, faults
+        self.orders_reports = min(versions) >= 4 and "roll_back_unnoticed" not in faults
         self.scheduled = set()  # Regions in which a caller has scheduled the deletion.
         self.violations, self.steps, self.in_flight = {}, [], []
         self.used = set()  # Materials that an enabled key has had as its current one.
@@ -166,9 +179,30 @@ class History:
                 self.check(self.left.issuperset(was.others), DELETION if now.is_primary else DEMOTED)
             if now.roster and now.roster.entry(sent.sender).stage is Stage.GONE:
                 self.check(sent.sender in self.left, WRITTEN_OFF)
+            if was.roster and sent.message.report and sent.message.report.roster:
+                self.check_merge(sent, before, after, response)
             self.check(not (was.is_primary and now.config.primary in self.drops[name]), TAKEN_OVER)
         self.note_use()
         return response
+
+    def check_merge(self, sent, before, after, response):
+        """Checks single rules of membership, since a broken one is often masked by the others."""
+        name, report, was, now = sent.receiver, sent.message.report, before.multi_region, after.multi_region
+        self.check(all(now.roster.entry(one.region).dropped >= one.dropped for one in was.roster.entries), UNDROPPED)
+        if was.roster.entry(sent.sender).is_dropped:
+            self.check({one.region for one in {*now.roster.entries} - {*was.roster.entries}} <= {sent.sender}, OBEYED)
+        if response and response.message.materials:
+            self.check(not self.drops[name] & {*report.roster.merged(*now.roster.entries).listed}, SUPPLIED)
+        if was.roster.knows(sent.sender):
+            self.check(
+                now.roster.entry(sent.sender).overrides <= was.roster.entry(sent.sender).overrides, SELF_ADMITTED
+            )
+        if is_restoring(self.regions[name].state, ACCOUNT):
+            self.check(now.config.rank in (was.config.rank, report.config.rank), DECIDED)
+        if report.offer and now.is_member and not was.is_member:
+            self.check(report.offer.description == after.description, REJOINED)
+        if now.is_complete and not was.is_complete:
+            self.check(all(map(after.backing_key, sent.message.material_ids)), INCOMPLETE)
 
     def send(self, name, other):
         pairs = self.regions.queued() + [(name, other)] * self.regions.differs(name, other)
@@ -270,6 +304,30 @@ class History:
         self.drops[name].clear()
         self.left |= self.scheduled & {name}  # Nobody can tell this loss from the deletion that it has announced.
 
+    def forge(self, name, other):
+        """A stolen region reports a later admission of itself, or invented members."""
+        sent = self.regions.request(name, other)
+        roster, late = sent.message.report.roster, 2**61
+        claim = [replace(roster.entry(name), generation=late, dropped=late, overrides=late)]
+        invented = [Admission(f"{other}-{number}", 1, Stage.JOINED) for number in range(MEMBERS_MAX // 2 + 1)]
+        report = replace(sent.message.report, roster=roster.merged(*self.rng.choice([claim, invented])))
+        self.deliver(dataclasses.replace(sent, message=replace(sent.message, report=report)))
+
+    def secede(self, name, other):
+        """A dropped region continues alone, and replicates to the third, which then joins both sides."""
+        name, other = self.at_primary(name, other)
+        [third] = {*REGIONS} - {name, other}
+        self.drop_at(name, other)
+        self.regions.settle()
+        self.promote(other)
+        for one in (name, third):
+            self.drop_at(other, one)
+        if self.succeeds(other, replicate(third)):
+            self.note_admission(third)
+        self.regions.settle()
+        self.readmit(third, name)
+        self.readmit(name, third)
+
     # Operators
 
     def restore(self, name, _):
@@ -309,7 +367,9 @@ class History:
         self.succeeds(name, PromoteReplica(KEY))
 
     def drop(self, name, other):
-        name, other = self.at_primary(name, other)
+        self.drop_at(*self.at_primary(name, other))
+
+    def drop_at(self, name, other):
         if self.succeeds(name, DropReplica(KEY, other)):
             self.drops[name].add(other)
             if self.regions[name].region.version < 4:
@@ -372,6 +432,9 @@ class History:
             if self.are_separated(name, other) or not (is_linked or other in self.listed_by(name)):
                 continue
             self.check(other in self.listed_by(name) or self.warns(name, other), FORGOTTEN)
+            if is_linked and other in self.listed_by(name) and self.orders_reports:
+                stored = regions.key(name).multi_region.related_in(other)
+                self.check(stored.clock <= regions.key(other).multi_region.clock, STALE)
             # Pending material that a lost primary had rotated to is known to nobody as used.
             lacking = [one for one in lacking if regions.key(other).backing_key(one).is_bound]
             self.check(not lacking or self.warns(*((name, other) if is_linked else REGIONS)), DIVERGED)
