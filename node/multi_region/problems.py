@@ -133,7 +133,9 @@ def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]
 def _disagreement(key: KeyRecord, region: str, *, is_linked: bool) -> Cause | None:
     shared = shared_of(key)
     related = shared.related_in(region)
-    if is_linked and shared.is_stray(region):
+    # An existing key ignores an offer from a region that it has dropped, and may have rotated alone.
+    ignores_offer = related.offer is not None and bool(related.region_id)
+    if is_linked and (shared.is_stray(region) or ignores_offer):
         return Cause.UNLISTED
     if region == shared.config.primary and not shared.has_key_in(region):
         return Cause.NO_PRIMARY

@@ -32,6 +32,10 @@ def test_no_history_with_further_faults_breaks_a_rule(kind, first_seed):
         assert not violations, explain(seed, violations)
 
 
+def test_a_key_that_ignores_an_offer_may_have_material_that_the_primary_lacks():
+    assert not KINDS["rivals"](24)
+
+
 @pytest.mark.parametrize("versions", [(4, 4, 4), (5, 4, 5), (4, 5, 4)], ids=str)
 def test_no_history_with_regions_of_version_4_breaks_a_rule(versions):
     for seed in range(BATCH if FULL else 6):
