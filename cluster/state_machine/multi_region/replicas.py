@@ -291,8 +291,7 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
 def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.AcceptSingleCopyResponse:
     """Idempotent. A later loss is reported again."""
     key = _multi_region_key(transition, body.key_id)
-    if shared_of(key).lost_copy:
-        transition.put_key(with_shared(key, lost_copy=""), replacing=key)
+    transition.put_key(with_shared(key, lost_copy=""), replacing=key)
     return admin.AcceptSingleCopyResponse(key_id=transition.arn(key))
 
 
