@@ -7,6 +7,7 @@
     log/ state/   the stores, each with its own lock
     lock          locked by the process that uses the directory: a running node, `init` or `join`
     unfinished    a marker; exists only while `init` or `join` is creating the node
+    dropped       a marker; `region recover` on another node has dropped this one, which must not start again
     join.sealed   the keys of a joining node; exists only until the join completes
 
 The `unfinished` marker is written before any part of the node, and removed once the node is complete. Nothing depends
@@ -38,6 +39,7 @@ from keycluster.node.identity.domain_keys import follow_state
 from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
 
 MARK_NAME = "unfinished"
+DROPPED_NAME = "dropped"
 LOCK_NAME = "lock"
 LOG_FOLDER = "log"
 STATE_FOLDER = "state"
@@ -73,6 +75,8 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
         disk.replace(data / MARK_NAME, MARK)
         for path in remains:
             disk.remove(path)
+        if is_dropped(data, disk):
+            disk.remove(data / DROPPED_NAME)
         if not keep_pending:
             disk.remove(data / PENDING_NAME)
         yield
@@ -163,6 +167,11 @@ def lock_data(data: Path, disk: Disk) -> Callable[[], None]:
 def is_unfinished(data: Path, disk: Disk) -> bool:
     """Whether `init` or `join` started to create a node here and didn't finish. Such a node must not start."""
     return disk.size(data / MARK_NAME) > 0
+
+
+def is_dropped(data: Path, disk: Disk) -> bool:
+    """Whether the node was told that its region continues without it. Such a node must not start."""
+    return DROPPED_NAME in disk.list(data)
 
 
 def holds_node(data: Path, disk: Disk) -> bool:

@@ -24,6 +24,8 @@ CALL_EVERY_S: Final = 10.0
 CALLED_FOR_NS: Final = 30 * 24 * 3600 * SECOND
 """The leader stops contacting a member this long after `region recover` dropped it, because its address may have
 been reassigned."""
+FAREWELL_START: Final = "the region continues without "
+"""Distinguishes a dropped node's `Rejection` from those that aren't final. Other releases send it too, so keep it."""
 
 
 def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
@@ -31,7 +33,7 @@ def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
     newest = max(forgotten, key=lambda record: record.since)
     survivor = next((record.survivor for record in forgotten if record.node == node), newest.survivor)
     return (
-        f"the region continues without {node}: it lost its quorum and was recovered from {survivor} alone. "
+        f"{FAREWELL_START}{node}: it lost its quorum and was recovered from {survivor} alone. "
         f"To return, {node} must join again with an empty data directory and a new node id"
     )
 

@@ -31,7 +31,8 @@ from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
 from keycluster.node.config import ConfigError, NodeConfig, SealKind, load_config
 from keycluster.node.consensus.peers import RejectedByPeer
-from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
+from keycluster.node.data_directory import DROPPED_NAME, Stores, holds_node, is_dropped, lock_data, open_stores
+from keycluster.node.membership.forgotten import FAREWELL_START
 from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
@@ -40,7 +41,7 @@ from keycluster.node.seals.source import open_seal, seal_warning
 from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.variables import check_variables
 from keycluster.node.system.children import RealChildren, outlive_children
-from keycluster.node.system.environment import MountedDisk, real_environment
+from keycluster.node.system.environment import MountedDisk, RealDisk, real_environment
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.known_addresses import keep_addresses
 from keycluster.node.system.memory_budget import divide_memory
@@ -170,6 +171,7 @@ def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = F
     except FolderInUse as error:
         raise CommandFailed(str(error)) from None
     try:
+        _refuse_if_dropped(config, environment)
         outlive_children(config.data)
         unsealed = _unseal(config, environment, waits=waits)
         seal = unsealed.seal
@@ -191,6 +193,14 @@ def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = F
     return OpenDataDirectory(seal, secrets, stores, close, unsealed.warning)
 
 
+def _refuse_if_dropped(config: NodeConfig, environment: Environment) -> None:
+    if is_dropped(config.data, environment.disk):
+        raise CommandFailed(
+            f"{FAREWELL_START}{config.node}: `region recover` dropped it, as {config.data / DROPPED_NAME} records",
+            hint="join again with an empty data directory and a new node id",
+        )
+
+
 def _unseal(config: NodeConfig, environment: Environment, *, waits: bool) -> Unsealed:
     if not waits:
         return Unsealed(open_seal(config, disk=environment.disk), seal_warning(config))
@@ -208,11 +218,24 @@ async def run_node(node: Node) -> None:
 
 
 def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandFailed:
-    """Converts a node's expected fatal errors (`STOPPED_BY`) to one CommandFailed. Re-raises a group with others."""
+    """Converts a node's expected fatal errors (`STOPPED_BY`) to one CommandFailed. Re-raises a group with others.
+
+    If the node was dropped, this records that in its data directory. Blocking.
+    """
+    if (farewell := group.subgroup(_is_farewell)) is not None:
+        # The dropped voters may be a quorum of their old membership, and would serve if they couldn't reach the region.
+        try:
+            RealDisk().replace(node.config.data / DROPPED_NAME, f"{describe(farewell)}\n".encode())
+        except (OSError, StoreError) as error:
+            log.warning("can't record that this node was dropped: disable its service", reason=str(error))
     expected, others = group.split(STOPPED_BY)
     if others is not None or expected is None:
         raise group
     return CommandFailed(f"node {node.config.node} stops: {describe(expected)}")
+
+
+def _is_farewell(error: BaseException) -> bool:
+    return isinstance(error, RejectedByPeer) and str(error).startswith(FAREWELL_START)
 
 
 def load_node(config_file: Path) -> tuple[NodeConfig, Environment, NodeVariables]:
