@@ -83,6 +83,7 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
         report = machines.run("recover", *machines.config("a1"), "--yes")
         assert "is forgotten   b1, voter in room-b" in report
         assert "known missing  nothing" in report
+        assert "the archive    not checked: this node has no [archive] setting" in report
         machines.start("a1")
         for key, blob in made.items():
             assert (await client.decrypt(ciphertext_blob=blob)).plaintext == key.encode()
@@ -94,6 +95,7 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
     assert machines.end_of("c1") == 1
     said = machines.log("c1").splitlines()[-1]
     assert "the region continues without c1" in said
+    assert "`region recover` dropped it" in machines.run("node", "run", *machines.config("c1"), status=1)
     assert "rejected a connection from a non-member" in "".join(machines.log(name) for name in ("a1", "d1", "e1"))
     async with KeyClient.from_endpoints(machines.endpoints) as client:
         for name in ("a1", "d1", "e1"):

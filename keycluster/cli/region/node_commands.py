@@ -10,6 +10,7 @@ from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environ
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.recovery_shares import add_share_options
+from keycluster.cli.common.trail_files import add_bucket_options
 
 NODE_DESCRIPTION = (
     "Runs a node that `region init` or `node join` created, until SIGINT or SIGTERM. "
@@ -29,8 +30,9 @@ JOIN_DESCRIPTION = (
 
 RECOVER_DESCRIPTION = (
     "Makes this stopped node the only voter of its region. Use it when a majority of the voters is permanently lost, "
-    "or all disks were rolled back. It first shows how recent the node's data is and which members would be dropped, "
-    "and asks for confirmation. Dropped members can't return; new nodes join as usual."
+    "or all disks were rolled back. It first shows how recent the node's data is, whether the archive is further, "
+    "and which members would be dropped, and asks for confirmation. Dropped members can't return; new nodes join as "
+    "usual."
 )
 
 
@@ -80,6 +82,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
             )
         if name == "recover":
             parser.add_argument("--yes", action="store_true", help="accept possible data loss without a prompt")
+            add_bucket_options(parser)
 
 
 def _node(options: argparse.Namespace, output: Output) -> None:
@@ -164,7 +167,7 @@ def _recover(options: argparse.Namespace, output: Output) -> None:
     from keycluster.cli.region.recovery import recover_region
 
     config, environment = config_and_environment(options)
-    recover_region(config, environment=environment, is_agreed=options.yes, output=output)
+    recover_region(config, config_file=options.config, environment=environment, is_agreed=options.yes, output=output)
     if not output.json:
         print(f"\n{config.node} is the only voter of region {config.region} now")
         print(f"start the node: {start_command(options.config)}")

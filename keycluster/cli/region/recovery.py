@@ -5,17 +5,22 @@ Nothing is changed until the operator has seen the possible data loss and confir
 
 import sys
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import trio
 
+from keycluster.cli.common.environment_file import default_file, use_bucket_variables
 from keycluster.cli.common.node_process import OpenDataDirectory, open_folder
-from keycluster.cli.common.output import CommandFailed, Output, when
-from keycluster.cluster.environment import Environment
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
+from keycluster.node.archive.directory import open_archive
 from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.identity.certificates import certified_for
+from keycluster.node.membership.archive_comparison import ArchiveEnd, ArchiveNotChecked, find_archive_end
 from keycluster.node.membership.recovery import (
     RecoveryRefused,
     Survivor,
@@ -28,14 +33,16 @@ from keycluster.node.seals.sealing import SealedFile
 YES: Final = "yes"
 
 
-def recover_region(config: NodeConfig, *, environment: Environment, is_agreed: bool, output: Output) -> None:
+def recover_region(
+    config: NodeConfig, *, config_file: Path, environment: Environment, is_agreed: bool, output: Output
+) -> None:
     """Makes the node the only voter of its region, if the operator agrees. Blocking. Raises CommandFailed.
 
     `is_agreed`: the operator has agreed beforehand.
     """
     folder = open_folder(config, environment=environment)
     try:
-        trio.run(_recover, config, folder, environment, is_agreed, output)
+        trio.run(partial(_recover, config, config_file, folder, environment, is_agreed=is_agreed, output=output))
     except (RecoveryRefused, StoreError) as error:
         raise CommandFailed(str(error)) from None
     finally:
@@ -43,7 +50,13 @@ def recover_region(config: NodeConfig, *, environment: Environment, is_agreed: b
 
 
 async def _recover(
-    config: NodeConfig, folder: OpenDataDirectory, environment: Environment, is_agreed: bool, output: Output
+    config: NodeConfig,
+    config_file: Path,
+    folder: OpenDataDirectory,
+    environment: Environment,
+    *,
+    is_agreed: bool,
+    output: Output,
 ) -> None:
     survivor = look_at_survivor(config.node, folder.stores)
     secrets = certified_for(
@@ -53,9 +66,10 @@ async def _recover(
         entropy=environment.entropy,
         now=environment.clock.wall(),
     )
+    archive = await _archive_end(config, config_file, folder, environment)
     await check_others_are_gone(survivor, config, secrets=secrets, environment=environment)
     if not output.json:
-        print("\n".join(_report(config, survivor)), flush=True)
+        print("\n".join(_report(config, survivor, archive)), flush=True)
     if not is_agreed and not output.json and sys.stdin is not None and sys.stdin.isatty():
         print(f"\nMake {config.node} the only voter? Type {YES}: ", end="", file=sys.stderr, flush=True)
         is_agreed = sys.stdin.readline().strip() == YES  # Nothing else runs on this event loop.
@@ -65,12 +79,51 @@ async def _recover(
         )
         await go_on_alone(config, folder.stores, sealed_file, environment=environment)
     if output.json:
-        output.result({**_facts(config, survivor), "Recovered": is_agreed})
+        output.result({**_facts(config, survivor, archive), "Recovered": is_agreed})
     if not is_agreed:
         raise CommandFailed("nothing was changed", hint="use --yes to proceed without a prompt")
 
 
-def _facts(config: NodeConfig, survivor: Survivor) -> dict[str, Any]:
+async def _archive_end(
+    config: NodeConfig, config_file: Path, folder: OpenDataDirectory, environment: Environment
+) -> ArchiveEnd | str:
+    """Returns the archive's end, or the reason why it is unknown. No fault of the archive prevents a recovery."""
+    place, stores = config.stores.get("archive"), folder.stores
+    if place is None:
+        return "this node has no [archive] setting"
+    try:
+        if isinstance(place, Bucket):
+            use_bucket_variables(default_file(config_file))
+        store = open_archive(place, environment)
+        return await find_archive_end(store, config.region, stores.state.view, log_end=stores.log.last_index)
+    except (ArchiveNotChecked, CommandFailed, ObjectStoreUnfit) as error:
+        return str(error)
+
+
+def _further(survivor: Survivor, archive: ArchiveEnd | str) -> int:
+    """Returns the number of entries that the archive is known to have beyond the survivor's log."""
+    return 0 if isinstance(archive, str) else max(0, archive.index - survivor.last_index)
+
+
+def _archive_facts(survivor: Survivor, archive: ArchiveEnd | str) -> dict[str, Any]:
+    if isinstance(archive, str):
+        return {"Checked": False, "Reason": archive}
+    further = _further(survivor, archive)
+    return {"Checked": True, "Timeline": archive.timeline, "Index": archive.index, "EntriesFurther": further}
+
+
+def _archive_line(survivor: Survivor, archive: ArchiveEnd | str) -> str:
+    if isinstance(archive, str):
+        return f"not checked: {archive}"
+    if further := _further(survivor, archive):
+        return f"is {further} entries further: it ends at entry {archive.index}, in {archive.timeline}"
+    line = f"is no further: it ends at entry {archive.index}"
+    if archive.index > survivor.applied_index:  # A later leader may have replaced the log's uncommitted entries.
+        return f"{line}. Not checked: whether its entries after {survivor.applied_index} are those of this log"
+    return line
+
+
+def _facts(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -> dict[str, Any]:
     return {
         "Region": config.region,
         "Node": config.node,
@@ -78,7 +131,8 @@ def _facts(config: NodeConfig, survivor: Survivor) -> dict[str, Any]:
         "Index": survivor.last_index,
         "Applied": survivor.applied_index,
         "NewestChange": survivor.changed / SECOND,
-        "EntriesMissing": survivor.acknowledged - survivor.last_index,
+        "EntriesMissing": max(survivor.acknowledged - survivor.last_index, _further(survivor, archive)),
+        "Archive": _archive_facts(survivor, archive),
         "VoidCommands": list(survivor.void),
         "Forgets": [
             {"Node": member.node, "Az": member.az, "Role": member.wanted.value, "Address": member.peer_address}
@@ -87,13 +141,14 @@ def _facts(config: NodeConfig, survivor: Survivor) -> dict[str, Any]:
     }
 
 
-def _report(config: NodeConfig, survivor: Survivor) -> Iterator[str]:
-    missing = survivor.acknowledged - survivor.last_index
+def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -> Iterator[str]:
+    missing = max(survivor.acknowledged - survivor.last_index, _further(survivor, archive))
     yield f"{config.node} would become the only voter of region {config.region}."
     yield ""
     yield f"its log ends   in term {survivor.term} at entry {survivor.last_index}, of {when(survivor.changed / SECOND)}"
     yield f"its state      has all up to entry {survivor.applied_index}; the rest of the log is added"
     yield f"known missing  {f'{missing} entries, which another member had' if missing else 'nothing'}"
+    yield f"the archive    {printable(_archive_line(survivor, archive))}"
     for name in survivor.void:
         yield f"is skipped     {name}, which this release fails at. If the others ran another release, use that"
     for member in survivor.others:
@@ -102,3 +157,7 @@ def _report(config: NodeConfig, survivor: Survivor) -> Iterator[str]:
     yield "Later writes are lost: keys created since then are gone, with all data encrypted under them, and"
     yield "keys disabled since then work again. If this node served until the quorum was lost, nothing is missing."
     yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."
+    if isinstance(archive, str) or archive.index > survivor.applied_index:
+        yield ""
+        yield "To keep the later writes of an archive, revocations included, use `keycluster region restore` instead."
+        yield "After a recovery, `keycluster key take-back` brings lost keys back, but repeats no revocation."

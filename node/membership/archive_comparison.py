@@ -1,0 +1,64 @@
+"""Compares a survivor's log with its region's archive, for `region recover`. Reads only the objects' names."""
+
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.records import load_region
+from keycluster.node.archive.names import TIMELINE, timeline_prefix
+from keycluster.node.archive.timeline import Timeline
+
+LIST_S_MAX: Final = 15.0
+"""The store may be lost together with the voters, and must not delay the recovery for long."""
+
+
+class ArchiveNotChecked(Exception):
+    """The archive gives no evidence either way. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveEnd:
+    """The highest log index in a timeline of the archive."""
+
+    timeline: str
+    index: int
+
+
+async def find_archive_end(store: ObjectStore, region: str, state: StateReader, *, log_end: int) -> ArchiveEnd:
+    """Returns the furthest end of the state's timeline and of all newer ones. Raises `ArchiveNotChecked`."""
+    try:
+        with trio.move_on_after(LIST_S_MAX):
+            return await _find_end(store, region, state, log_end)
+    except ObjectStoreFailed as error:
+        raise ArchiveNotChecked(f"{store} can't be listed: {error}") from None
+    raise ArchiveNotChecked(f"{store} wasn't listed within {LIST_S_MAX:g} s")
+
+
+async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end: int) -> ArchiveEnd:
+    record, archive = load_region(state), load_archive(state)
+    own = "" if archive is None else archive.timeline
+    recorded = 0 if archive is None or archive.chain is None else archive.chain.end
+    directory = timeline_prefix(region, "" if record is None else record.region_id, "").removesuffix("/")
+    ends: dict[str, ArchiveEnd] = {}
+    for prefix in await store.folders(directory):
+        name = prefix.removeprefix(directory).removesuffix("/")
+        if TIMELINE.fullmatch(name) and name >= own:  # Names begin with the time.
+            timeline = Timeline(store, prefix)
+            indexes = [listed.snapshot.index for listed in await timeline.snapshots()]
+            indexes += [segment.last for segment in await timeline.segments(beyond=max(indexes, default=0))]
+            if indexes:
+                ends[name] = ArchiveEnd(str(timeline), max(indexes))
+    if not ends:
+        raise ArchiveNotChecked(f"{store} has no current timeline of this region")
+    furthest = max(ends.values(), key=lambda end: end.index)
+    if furthest.index > log_end:
+        return furthest
+    if unknown := ends.keys() - {own}:  # Another history may have other writes at the same indexes.
+        raise ArchiveNotChecked(f"this node doesn't know the timeline {ends[max(unknown)].timeline}")
+    if furthest.index < recorded:
+        raise ArchiveNotChecked(f"{store} is an old copy: it ends at entry {furthest.index}, but had entry {recorded}")
+    return furthest

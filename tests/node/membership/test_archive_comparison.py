@@ -1,0 +1,54 @@
+"""`region recover` calls an archive no further than the survivor only if its listing shows that."""
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.names import segment_name, timeline_prefix
+from keycluster.node.membership import archive_comparison
+from keycluster.node.membership.archive_comparison import ArchiveNotChecked, find_archive_end
+from keycluster.node.system.environment import real_environment
+
+OLDER, OWN, NEWER = (f"2027010{day}T000000Z-{'0' * 16}" for day in "123")
+
+
+@pytest.fixture(autouse=True)
+def survivor(monkeypatch):
+    archive = SimpleNamespace(timeline=OWN, chain=SimpleNamespace(end=40))
+    monkeypatch.setattr(archive_comparison, "load_region", lambda _: SimpleNamespace(region_id="id"))
+    monkeypatch.setattr(archive_comparison, "load_archive", lambda _: archive)
+
+
+@pytest.mark.parametrize(
+    ("ends", "expected"),
+    [
+        ({OWN: 60}, 60),
+        ({OLDER: 90, OWN: 45}, 45),
+        ({OWN: 45, NEWER: 70}, 70),
+        ({OWN: 45, NEWER: 48}, "doesn't know the timeline"),
+        ({OWN: 30}, "is an old copy"),
+        ({}, "has no current timeline"),
+    ],
+)
+async def test_the_end_of_an_archive(tmp_path, ends, expected):
+    store = open_archive(tmp_path, real_environment())
+    for timeline, end in ends.items():
+        name = segment_name(ArchivedSegment("1" * 16, "2" * 16, 20, end))
+        await store.create(timeline_prefix("dc", "id", timeline) + name, b"x")
+    if isinstance(expected, int):
+        assert (await find_archive_end(store, "dc", None, log_end=50)).index == expected
+    else:
+        with pytest.raises(ArchiveNotChecked, match=expected):
+            await find_archive_end(store, "dc", None, log_end=50)
+
+
+async def test_a_silent_store_is_not_checked(monkeypatch):
+    async def hang(_):
+        await trio.sleep(1)
+
+    monkeypatch.setattr(archive_comparison, "LIST_S_MAX", 0.01)
+    with pytest.raises(ArchiveNotChecked, match="wasn't listed within"):
+        await find_archive_end(SimpleNamespace(folders=hang), "dc", None, log_end=50)
