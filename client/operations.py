@@ -117,6 +117,7 @@ _LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
 _ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
 _REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
 _REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
+_SET_VOTERS = changing("SetVoters", admin.SetVotersResponse)
 _TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
 _CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
 _CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
@@ -1453,6 +1454,11 @@ class Operations(Calls):
         """Starts removing a node. Poll `node_status` to see when it has left."""
         request = admin.RemoveNodeRequest(node_id=node_id, stolen=stolen)
         return await self._call(_REMOVE_NODE, request, timeout)
+
+    async def set_voters(self, *, node_ids: Sequence[str], timeout: float | None = None) -> admin.SetVotersResponse:
+        """Starts making these members the voters, and all others learners. Poll `node_status` for their roles."""
+        request = admin.SetVotersRequest(node_ids=listed(node_ids))
+        return await self._call(_SET_VOTERS, request, timeout)
 
     async def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None

@@ -1471,6 +1471,10 @@ class SyncOperations(BlockingMethods[Operations]):
         """Starts removing a node. Poll `node_status` to see when it has left."""
         return self._run(lambda client: client.remove_node(node_id=node_id, stolen=stolen, timeout=timeout), timeout)
 
+    def set_voters(self, *, node_ids: Sequence[str], timeout: float | None = None) -> admin.SetVotersResponse:
+        """Starts making these members the voters, and all others learners. Poll `node_status` for their roles."""
+        return self._run(lambda client: client.set_voters(node_ids=node_ids, timeout=timeout), timeout)
+
     def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None
     ) -> admin.TransferLeadershipResponse:

@@ -570,6 +570,11 @@ FAILBACK: Final = Feature(
     details="tag 227 and table 97 (`cluster/schema/multi_region/comparisons.py`); the last field of ConfirmRegionLink",
     fix="retryable errors for material that a returning region has missed",
 )
+SWITCHOVER: Final = Feature(
+    since=5,
+    summary="An operator can change which members vote, for a switchover to a standby site.",
+    details="tag 178 (`cluster/schema/region/members.py`)",
+)
 TIMELINE_PARENTS: Final = Feature(
     since=5,
     summary="A timeline of the archive records its parent, and the log index of the fork.",

@@ -345,7 +345,8 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     az: str
     """The node's availability zone (failure domain), such as a room, a power feed or a building."""
     role: str = MemberRole.VOTER.value
-    """`"voter"` or `"learner"`. A learner serves requests but doesn't vote."""
+    """`"voter"` or `"learner"`. A learner serves requests but doesn't vote. Only joining uses it: afterwards the region
+    stores the role, and `region switchover` changes it."""
     data: str
     """The node's data directory. `init` and `join` create it."""
     hold_version: int | UnsetType = UNSET

@@ -39,6 +39,8 @@ class MemberStatus(Shape, frozen=True, kw_only=True):
     aws_address: str
     version: int | None = None
     """The newest region version that its release supports. Absent if the responding node isn't connected to it."""
+    next_role: str | None = None
+    """The role that the member is about to get. Absent if it keeps its role."""
 
 
 class RequestServerStatus(Shape, frozen=True, kw_only=True):
@@ -307,6 +309,15 @@ class RemoveNodeRequest(Shape, frozen=True, kw_only=True):
 
 class RemoveNodeResponse(Shape, frozen=True, kw_only=True):
     """The removal is recorded and continues in the background. NodeStatus shows when it is complete."""
+
+
+class SetVotersRequest(Shape, frozen=True, kw_only=True):
+    node_ids: Annotated[tuple[NodeIdText, ...], Length(1, 64)]
+    """All the members that should vote."""
+
+
+class SetVotersResponse(Shape, frozen=True, kw_only=True):
+    """The roles are recorded, and change in the background. NodeStatus shows when they have."""
 
 
 class TransferLeadershipRequest(Shape, frozen=True, kw_only=True):

@@ -52,6 +52,7 @@ MODULES: Final = {
     "backup.take_back.command": ("key",),
     "backup.archive_commands": ("region",),
     "region.admin_commands": ("access-key", "account", "node", "region", "status"),
+    "region.standby_commands": ("region",),
     "region.confirm_time": ("region",),
     "region.ready_command": ("node",),
     "region.address_commands": ("region",),

@@ -7,6 +7,7 @@ next leader continues from the same rows.
 
 The leader never removes itself. It transfers leadership first (rule L8), and the next leader removes it. While it has
 no successor it continues with the other changes, because a newly promoted voter can become the successor.
+A switchover (`SetVoters`) takes the same steps, but the previous voters stay as learners.
 """
 
 from collections import deque
@@ -29,7 +30,7 @@ from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import FIRST_GENERATION, SECOND, Instant, LogIndex, NodeId
 from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.membership.late_removals import CAUGHT_UP_NS, LateRemovals
-from keycluster.node.membership.steps import next_membership
+from keycluster.node.membership.steps import losing_votes, next_membership
 
 LOOK_AGAIN_S = 0.1
 REST_S = 5.0  # Longest interval between checks while no change is needed and nothing is applied.
@@ -181,7 +182,8 @@ class MembershipActor:
             return
         if self._replica.settled_index < tenure.changed_at:
             return  # The command that changed the rows may still become void.
-        if self._node not in leaving or not self._hand_over(ready - leaving, tenure, now):
+        going = losing_votes(rows, ready)
+        if self._node not in going or not self._hand_over(ready - going, tenure, now):
             target = next_membership(membership, rows, leader=self._node, ready=ready, awaited=awaited)
             if target is not None and self._may_all_leave(set(membership.members) - set(target.members), rows, now):
                 self._replica.propose_membership(target, now)

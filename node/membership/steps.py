@@ -27,9 +27,9 @@ def next_membership(
 ) -> Membership | None:
     """Returns the next step from `membership` (which must not be joint) towards the rows, or None if there is none.
 
-    Steps come in this order: voters leave and learners replace them; learners leave (Raft can't remove both in one
-    step); new nodes are added as learners; learners are promoted. The leader is never removed: it has to transfer
-    leadership first.
+    Steps come in this order: voters leave or are demoted, and learners replace them; learners leave (Raft can't remove
+    both in one step); new nodes are added as learners; learners are promoted. The leader is never removed or demoted:
+    it has to transfer leadership first.
 
     `ready` holds the nodes that are responsive and have recently committed entries on disk. The voters change only if a
     majority of the new voters is ready, because the change takes effect as soon as it is in the log. If too many new
@@ -42,7 +42,7 @@ def next_membership(
     learners = set(membership.learners)
     leaving = {node for node, row in rows.items() if row.state in LEAVING}
     voters = _next_voters(membership, rows, leader=leader, ready=ready, is_growing=bool(awaited))
-    changed = _membership(voters, learners - voters)
+    changed = _membership(voters, (learners | (set(membership.voters) - leaving)) - voters)
     if set(membership.voters) - voters:
         return changed
     if leaving & learners:
@@ -51,6 +51,18 @@ def next_membership(
     if joining:
         return _membership(membership.voters, learners | {joining[0]})
     return changed if changed != membership else None
+
+
+def losing_votes(rows: Mapping[NodeId, MemberRecord], ready: Set[NodeId]) -> set[NodeId]:
+    """Returns the nodes that should give up their vote now, if they have one.
+
+    No voter is demoted unless all intended voters are ready. Otherwise a switchover to three nodes, of which two have
+    just failed, would leave the region with one voter.
+    """
+    wanted = wanted_voters(rows.values()).keys()
+    if wanted <= ready:
+        return rows.keys() - wanted
+    return {node for node, row in rows.items() if row.state in LEAVING}
 
 
 def _next_voters(
@@ -72,7 +84,7 @@ def _next_voters(
         for node in set(membership.learners) & ready
         if rows[node].wanted is MemberRole.VOTER and rows[node].state not in LEAVING
     }
-    going = sorted((node for node in voters - {leader} if rows[node].state in LEAVING), key=lambda n: (n in ready, n))
+    going = sorted((voters - {leader}) & losing_votes(rows, ready), key=lambda n: (n in ready, n))
     for count in range(len(going), -1, -1):
         chosen = _with_newcomers(voters.difference(going[:count]), newcomers, rows)
         ends = count and all(rows[node].state in LEAVING for node in chosen)

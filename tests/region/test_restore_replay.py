@@ -60,8 +60,9 @@ FORGOTTEN_BY_A_RESTORE = {
     "DeletePublicAddress",
     "TakeBackKey",
     "AcknowledgeFork",
+    "SetVoters",
 }
-"""None is replayed: a restored region begins its own archive, has no public address, and no record has key material."""
+"""None is replayed: a restored region has its own archive and members and no public address; no record has material."""
 
 
 @pytest.fixture

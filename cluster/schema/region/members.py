@@ -50,7 +50,7 @@ class MemberRecord(Record, frozen=True):
 
     node: NodeId
     az: str
-    wanted: MemberRole  # The role that it was admitted for. A future voter starts as a learner.
+    wanted: MemberRole  # The role from its admission, or from SetVoters. A future voter starts as a learner.
     identity_key: bytes  # SubjectPublicKeyInfo, DER; empty once removed.
     wrap_key: bytes  # Receives domain keys by HPKE; empty once removed.
     certificates: tuple[bytes, ...]  # DER: for peers and for clients, as the node last reported. Empty once removed.
@@ -163,6 +163,14 @@ class BeginRemoveMember(Body, frozen=True, tag=67):
     stolen: Annotated[bool, Since(2)] = False
 
 
+class SetVoters(Body, frozen=True, tag=178):
+    """Records that these members should vote, and no others. The leader then changes Raft's membership."""
+
+    since: ClassVar[int] = features.SWITCHOVER.since
+
+    nodes: tuple[NodeId, ...]
+
+
 class UpdateMemberAddresses(Body, frozen=True, tag=71):
     """Internal: announces the new addresses of a member that restarted with different ones."""
 
@@ -244,6 +252,22 @@ DECLARATIONS: Final = (
         resources=(),
         details=no_details,
         restore=AfterRestore(Effect.REVOKES, has_steps=True, advice=NEW_CA_ADVICE),
+    ),
+    write(
+        SetVoters,
+        operator_operation(
+            "SetVoters",
+            "Starts making these members the voters, and all others learners. Poll `node_status` for their roles.",
+            scopes=(),
+            shown=(),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"node_ids": lambda body: list(body.nodes)},
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
     ),
     unlogged_write(
         operator_operation(

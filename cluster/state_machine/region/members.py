@@ -30,6 +30,7 @@ from keycluster.cluster.schema.region.members import (
     RecoverRegion,
     RegisterHybridKey,
     RevokeJoinToken,
+    SetVoters,
     UpdateMemberAddresses,
     load_join_token,
     load_member,
@@ -137,6 +138,22 @@ def begin_remove_member(transition: Transition, body: BeginRemoveMember) -> admi
     else:
         _put_member(transition.state, replace(member, state=MemberState.REMOVING))
     return admin.RemoveNodeResponse()
+
+
+def set_voters(transition: Transition, body: SetVoters) -> None:
+    check_field(bool(body.nodes) and all(map(NAME_PATTERN.fullmatch, body.nodes)), "list of voters")
+    members = {one.node: one for one in load_members(transition.state) if one.state is not MemberState.REMOVED}
+    for node in body.nodes:
+        if node not in members:
+            raise NotFoundException(f"There is no node {node}")
+        if members[node].state is not MemberState.ACTIVE:
+            raise ConflictException(f"Node {node} is still joining, or is being removed")
+    if not placement_allows({node: members[node].az for node in body.nodes}):
+        raise ConflictException("With voters in three or more AZs, none may hold a majority of them")
+    for member in members.values():
+        wanted = MemberRole.VOTER if member.node in body.nodes else MemberRole.LEARNER
+        if wanted is not member.wanted:
+            _put_member(transition.state, replace(member, wanted=wanted))
 
 
 def update_member_addresses(transition: Transition, body: UpdateMemberAddresses) -> None:
@@ -300,6 +317,7 @@ HANDLERS: Final[Handlers] = {
     IssueJoinToken: issue_join_token,
     RevokeJoinToken: revoke_join_token,
     BeginRemoveMember: begin_remove_member,
+    SetVoters: set_voters,
     AdmitMember: admit_member,
     UpdateMemberAddresses: update_member_addresses,
     RegisterHybridKey: register_hybrid_key,

@@ -291,3 +291,12 @@ def test_steps_end_where_the_rows_point(data: st.DataObject) -> None:
     assert set(end.voters) <= set(goal.voters)
     all_ready = {*end.voters, *ready.intersection(goal.voters)}
     assert all_ready == set(end.voters) or not is_spread(rows[node].az for node in all_ready)
+
+
+def test_a_switchover_demotes_nobody_until_all_new_voters_are_ready_and_never_the_leader() -> None:
+    rows = [*(row(f"a{n}", wanted=L) for n in "123"), *(row(f"b{n}", az="b") for n in "123")]
+    before, between = members("a1 a2 a3", "b1 b2 b3"), members("a1 b1 b2 b3", "a2 a3")
+    assert step(before, *rows, caught_up="b1", silent="b2 b3", leader="a1") == members("a1 a2 a3 b1", "b2 b3")
+    assert step(before, *rows, caught_up="b1 b2 b3", leader="a1") == between
+    assert step(between, *rows, leader="a1") is None
+    assert step(between, *rows, leader="b1") == members("b1 b2 b3", "a1 a2 a3")

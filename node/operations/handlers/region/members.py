@@ -12,6 +12,7 @@ from keycluster.cluster.schema.region.members import (
     MemberRole,
     MemberState,
     RevokeJoinToken,
+    SetVoters,
     load_members,
 )
 from keycluster.cluster.schema.region.rotation import load_authority
@@ -70,6 +71,11 @@ async def remove_node(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
     return admin.RemoveNodeResponse()
 
 
+async def set_voters(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    await node.propose(call, SetVoters(tuple(map(NodeId, call.request.node_ids))))
+    return admin.SetVotersResponse()
+
+
 async def transfer_leadership(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
     node.consensus.transfer_leadership(NodeId(call.request.node_id) if call.request.node_id else None)
     return admin.TransferLeadershipResponse()
@@ -81,5 +87,6 @@ OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
     "IssueJoinToken": issue_join_token,
     "RevokeJoinToken": revoke_join_token,
     "RemoveNode": remove_node,
+    "SetVoters": set_voters,
     "TransferLeadership": transfer_leadership,
 }

@@ -77,6 +77,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
 
 
 def _member_status(member: MemberRecord, known: Versions | None) -> admin.MemberStatus:
+    is_changing = member.state is MemberState.ACTIVE and member.wanted is not member.role
     return admin.MemberStatus(
         node_id=member.node,
         az=member.az,
@@ -85,6 +86,7 @@ def _member_status(member: MemberRecord, known: Versions | None) -> admin.Member
         native_address=member.native_address,
         aws_address=member.aws_address,
         version=None if known is None else known.newest,
+        next_role=member.wanted.value if is_changing else None,
     )
 
 

@@ -330,6 +330,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "IssueJoinToken": _fixed(Az="b", Role="learner"),
     "RevokeJoinToken": _join_token,
     "RemoveNode": _learner,
+    "SetVoters": _fixed(NodeIds=["n0"]),
     "CreateAccessKey": _fixed(Account="444444444444", Operator=True),
     "CreateScopedAccessKey": _fixed(Account="444444444444", Scope="read"),
     "DeactivateAccessKey": _access_key,
