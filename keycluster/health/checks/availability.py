@@ -44,6 +44,10 @@ def quorum(region: RegionHealth) -> Iterator[Finding]:
 
 
 def nodes(region: RegionHealth) -> Iterator[Finding]:
+    members = () if region.newest is None else region.newest.members
+    if demoted := ", ".join(member.node_id for member in members if member.next_role == "learner"):
+        remedy = "It waits for all new voters. Start them, or name others with `keycluster region switchover`."
+        yield Finding(Severity.WARNING, f"a switchover is unfinished: it has yet to demote {demoted}", remedy)
     running = {node.id for node in region.nodes if node.status is not None}
     for node in region.nodes:
         if node.is_sealed:
@@ -70,8 +74,11 @@ def nodes(region: RegionHealth) -> Iterator[Finding]:
 def zones(region: RegionHealth) -> Iterator[Finding]:
     by_az, by_host = (_voters_by(region, key) for key in (lambda node: node.az, lambda node: node.host))
     spare = len(region.voters) - region.quorum
+    standby = [node for node in region.nodes if _is_standby(node, region) and node.az not in by_az]
     for az, voters in by_az.items():
-        if len(voters) > spare:
+        if len(voters) > spare and standby:
+            yield _with_standby(az, standby, has_spare_voter=spare > 0)
+        elif len(voters) > spare:
             problem = (
                 f"losing AZ {az} would stop the region: it has {len(voters)} of {counted(len(region.voters), 'voter')}"
             )
@@ -88,6 +95,30 @@ def zones(region: RegionHealth) -> Iterator[Finding]:
             problem = f"voters {', '.join(node.id for node in voters)} are in different AZs, but all at {host}"
             remedy = "Move each voter to a machine in its own AZ, or give it its own advertised host."
             yield Finding(Severity.WARNING, problem, remedy, is_setup=True)
+
+
+def _is_standby(node: NodeHealth, region: RegionHealth) -> bool:
+    """Whether the node is a learner, and will stay one."""
+    members = () if region.newest is None else region.newest.members
+    return any(
+        (one.node_id, one.role, one.state, one.next_role) == (node.id, "learner", "active", None) for one in members
+    )
+
+
+def _with_standby(az: str, standby: list[NodeHealth], *, has_spare_voter: bool) -> Finding:
+    """Judges an AZ that the quorum needs, in a region that has learners in an AZ without voters."""
+    check = cli("region", "check-standby", *(node.id for node in standby))
+    current = " or ".join(node.id for node in standby if node.serves)
+    if not current:
+        problem = f"losing AZ {az} would stop the region, and could lose writes: no standby node is known to be current"
+        return Finding(
+            Severity.CRITICAL, problem, "Check the standby's nodes, and the network between the sites.", check
+        )
+    problem = f"losing AZ {az} would stop the region until `keycluster region recover` is run on the standby {current}"
+    if not has_spare_voter:
+        remedy = "The loss of one voter would too. Run three voters in the main site."
+        return Finding(Severity.WARNING, problem, remedy, is_setup=True)
+    return Finding(Severity.ADVICE, problem, "Practise the drill in operate/sites.md.", check)
 
 
 def _voters_by(region: RegionHealth, key: Callable[[NodeHealth], str]) -> dict[str, list[NodeHealth]]:
