@@ -120,7 +120,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
     pages = "\n".join(
         (ROOT / f"docs/operate/{name}.md").read_text()
-        for name in ("runbook", "install", "backups", "restore", "take-back", "failback", "seals", "upgrade")
+        for name in ("runbook", "install", "backups", "restore", "take-back", "failback", "seals", "sites", "upgrade")
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|\n]+)", scripts, re.MULTILINE)
@@ -137,6 +137,10 @@ NOT_ON_THE_SITE = {
     "failback": {"After a restore", "After a power cut"},  # Likewise: runbook/test_failback.py.
     "install": {"Packages", "Without the package", "In a container"},  # Builds: cli/test_packaging.py, integrations/.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
+    "sites": {  # runbook/test_standby.py.
+        *("Check the standby", "Switch over", "Switch back"),
+        *("Fence the main site", "Promote the standby", "Return to the main site"),
+    },
 }
 """The headings in docs/operate/ with blocks that need more than the site of install.md."""
 

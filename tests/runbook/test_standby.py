@@ -1,0 +1,122 @@
+"""The commands of docs/operate/sites.md, with real processes and 30 ms between the sites."""
+
+import json
+import time
+import timeit
+from string import Template
+
+import pytest
+
+from tests.support.region.standby_sites import ROUND_TRIP_S, StandbySites, applications
+from tests.support.site.page import PAGES, blocks
+from tests.support.waiting import wait_for
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+BLOCKS = blocks("sh", PAGES["sites"])
+MAIN, STANDBY = ("a1", "a2", "a3"), ("b1", "b2", "b3")
+OUTAGE = {"KMSInternalException", "ConnectionClosedError", "DeadlineExceeded", "NodesUnreachable"}
+
+
+def follow(sites, heading, number=0, *, on=None, main=MAIN, standby=STANDBY, status=0):
+    """Runs a block of the page, standing in for systemd and for the operator's `yes`. Returns its output."""
+    shown = ""
+    script = Template(BLOCKS[heading][number]).substitute(MAIN=" ".join(main), STANDBY=" ".join(standby))
+    for line in script.splitlines():
+        began, output = time.monotonic(), ""
+        match line.split():
+            case ["systemctl", "start", "keycluster"]:
+                sites.start(on)
+            case ["systemctl", "stop", "keycluster"] | ["systemctl", "disable", "--now", "keycluster"]:
+                sites.stop(on)
+            case ["sudo", "-u", "keycluster", "keycluster", *words, "--config", "/etc/keycluster/node.toml"]:
+                output = sites.run(*words, *sites.config(on), "--yes")
+            case ["keycluster", *words]:
+                output = sites.run(*words, status=status)
+            case _:
+                pytest.fail(line)
+        print(f"$ {line}  [{time.monotonic() - began:.1f} s]\n{output}")
+        shown += output
+    return shown
+
+
+def test_a_switchover_and_its_way_back_fail_no_call(tmp_path):
+    with StandbySites(tmp_path, MAIN + STANDBY) as sites:
+        sites.found(*MAIN, *STANDBY)
+        with applications(sites) as running:
+            follow(sites, "Check the standby")
+            assert "voters: b1, b2, b3\nlearners: a1, a2, a3" in follow(sites, "Switch over")
+            for name in MAIN:
+                sites.stop(name)
+            running.all_work()
+            assert "nothing was changed: a1 is not checked" in sites.run("region", "switchover", *MAIN, status=1)
+            sites.stop("b3")
+            for name, role in {"b3": "voter", **dict.fromkeys(MAIN, "learner")}.items():
+                sites.start(name)
+                sites.until_serves(name, role)  # Its configuration has the other role.
+            assert "voters: a1, a2, a3\nlearners: b1, b2, b3" in follow(sites, "Switch back")
+            running.all_work()
+    assert not running.failures
+
+
+def test_latency_of_writes_with_and_without_the_standby(tmp_path):
+    def measure(label):
+        leader = admin.at(admin.node_status().leader)
+        times = sorted(timeit.repeat(leader.create_key, number=1, repeat=100))
+        print(f"{label}: fastest {times[0]:.3f} s, median {times[49]:.3f} s, 90th percentile {times[89]:.3f} s")
+        return times[49]
+
+    with StandbySites(tmp_path, (*MAIN, "b1")) as sites:
+        sites.found(*MAIN, "b1")
+        with sites.admin() as admin:
+            assert measure("with the standby") > ROUND_TRIP_S
+            sites.stop("b1")
+            measure("without it")
+
+
+def test_the_standby_replaces_a_lost_main_site_and_hands_back(tmp_path):
+    standby, rebuilt = STANDBY[:2], [f"{name}-new" for name in MAIN]
+    with StandbySites(tmp_path, (*MAIN, *standby, *rebuilt)) as sites:
+        sites.found(*MAIN, *standby)
+        with applications(sites) as running:
+            follow(sites, "Check the standby", standby=standby)
+            for name in MAIN:
+                sites.kill(name)
+            sites.until(lambda nodes: not nodes["b1"]["lease"])
+            follow(sites, "Check the standby", standby=standby, status=1)
+            sites.start("a1")  # Its power returns.
+            follow(sites, "Fence the main site", on="a1")
+            for name in standby:
+                follow(sites, "Promote the standby", on=name)
+            assert "the archive    is " in follow(sites, "Promote the standby", 1, on="b1")
+            running.all_work()
+            in_outage = running.failures.copy()
+            sites.start("a2")  # It wasn't fenced.
+            assert sites.end_of("a2") == 1
+            assert "`region recover` dropped it" in sites.run("node", "run", *sites.config("a2"), status=1)
+            sites.join(*rebuilt)
+            assert "learners: b1\n" in follow(sites, "Return to the main site", main=rebuilt)
+            running.all_work()
+    assert running.failures == in_outage
+    assert {error for _, error in in_outage} <= OUTAGE
+
+
+def test_a_revocation_that_the_standby_missed_is_not_undone_unannounced(tmp_path):
+    with StandbySites(tmp_path, ("a1", "b1")) as sites:
+        sites.found("a1", "b1")
+        with sites.admin() as admin:
+            key = admin.create_key().key_metadata.key_id
+            reader = ("--account", "123456789012", "--scope", "read", "--save", "reader.json")
+            sites.run("access-key", "create", *reader)
+            checked = sites.run("region", "check-standby", "b1", "--json", "--endpoints", "reader.json")
+            assert json.loads(checked)["Current"]
+            for no_standby in ("a1", "unknown"):
+                follow(sites, "Check the standby", standby=[no_standby], status=1)
+            sites.kill("b1")
+            admin.disable_key(key_id=key)
+            index = admin.node_status().applied_index
+            follow(sites, "Check the standby", standby=["b1"], status=1)
+            wait_for(lambda: (admin.node_status().backups.archive.archived_index or 0) >= index)
+        sites.kill("a1")
+        shown = follow(sites, "Promote the standby", 1, on="b1")
+        assert all(text in shown for text in ("entries further", "region restore", "key take-back"))
+        assert "known missing  nothing" not in shown
