@@ -1,12 +1,16 @@
 """The commands of docs/operate/sites.md, with real processes and 30 ms between the sites."""
 
 import json
+import os
+import shutil
 import time
 import timeit
+from pathlib import Path
 from string import Template
 
 import pytest
 
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.support.region.standby_sites import ROUND_TRIP_S, StandbySites, applications
 from tests.support.site.page import PAGES, blocks
 from tests.support.waiting import wait_for
@@ -120,3 +124,32 @@ def test_a_revocation_that_the_standby_missed_is_not_undone_unannounced(tmp_path
         shown = follow(sites, "Promote the standby", 1, on="b1")
         assert all(text in shown for text in ("entries further", "region restore", "key take-back"))
         assert "known missing  nothing" not in shown
+
+
+def test_recover_reads_a_bucket_with_the_nodes_variables_and_proceeds_without_it(tmp_path, monkeypatch):
+    without_proxies(monkeypatch)
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    with StandbySites(tmp_path, ("a1", "b1")) as sites:
+        with moto_server("archive") as address:
+            variables = CREDENTIALS | {"AWS_ENDPOINT_URL_S3": address}
+            for config in tmp_path.glob("*/node.toml"):
+                config.write_text(config.read_text().replace(f"{tmp_path}/archive", "s3://archive/dc"))
+                (file := config.with_name("environment")).touch(0o600)
+                file.write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+            sites.found("a1", "b1")
+            sites.kill("b1")
+            with sites.admin() as admin:
+                admin.create_key()
+                index = admin.node_status().applied_index
+                wait_for(lambda: (admin.node_status().backups.archive.archived_index or 0) >= index)
+            sites.kill("a1")
+            shutil.copytree(tmp_path / "b1", tmp_path / "copy", ignore=sockets_in)
+            report = json.loads(sites.run("region", "recover", *sites.config("copy"), "--yes", "--json"))
+            assert report["EntriesMissing"] == report["Archive"]["EntriesFurther"] > 0
+        assert "the archive    not checked: s3://" in sites.run("region", "recover", *sites.config("b1"), "--yes")
+
+
+def sockets_in(directory, names):
+    return [name for name in names if Path(directory, name).is_socket()]
