@@ -180,7 +180,7 @@ def _boto3_calls(client):
     )
 
 
-def _identities(sites, admin):
+def create_identities(sites, admin):
     iam, issuer, use = admin.iam, TokenIssuer("ES256"), _policy(Action=["kms:*", "sts:AssumeRole"], Resource="*")
     user = iam.create_user(user_name="app").user.arn
     iam.put_user_policy(user_name="app", policy_name="use", policy_document=use)
@@ -206,7 +206,7 @@ def applications(sites):
     """Runs our client with each kind of credentials, and boto3. Finally checks every ciphertext that they got."""
     with ExitStack() as stack:
         url, admin = stack.enter_context(sites.balancer()), stack.enter_context(sites.admin())
-        identities, (create, encrypt, decrypt) = _identities(sites, admin), _native_calls(admin)
+        identities, (create, encrypt, decrypt) = create_identities(sites, admin), _native_calls(admin)
         running = Applications(encrypt(revoked := create()))
         admin.disable_key(key_id=revoked)
         calls = {
