@@ -37,7 +37,7 @@ SNAPSHOT_EVERY_NS: Final = DAY
 DOUBT_EVERY_S: Final = 3_600.0
 """The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
 CHECK_EVERY_S: Final = 300.0
-REREAD_S_MAX: Final = 10.0
+REREAD_S: Final = 10.0
 PRUNE_EVERY_S: Final = 3_600.0
 STAND_IN_S: Final = 60.0
 """The time for which a snapshot is overdue before a node other than the leader takes it."""
@@ -126,9 +126,9 @@ class Archiver:
     async def check_now(self) -> None:
         """Compares the store with the chain, and returns once `condition` has the result. The caller sets a deadline.
 
-        A node that doesn't serve checks nothing, because its chain may be outdated. The leader first archives a
-        segment, because an idle region wouldn't notice a new permission or encryption. It also reads the chain again,
-        for up to `REREAD_S_MAX`.
+        A follower that doesn't serve checks nothing, because its chain may be outdated. The leader first archives a
+        segment, because an idle region wouldn't notice a new permission or encryption. It also reads the snapshot
+        again, and then the segments until `REREAD_S` has passed.
         """
         if self.destination.is_leader:
             await self._segments.flush()
@@ -158,11 +158,15 @@ class Archiver:
 
     async def _step_and_notify(self) -> float:
         """Only a step that begins after a call of `check_now` ends that call's wait."""
+        may_serve = self._consensus.may_serve()
+        if not may_serve and self.destination.is_leader:
+            # A busy leader's lease lapses for moments. If that ended the wait, `doctor` would pass an unread archive.
+            return RETRY_S / 5
         checked, self._checked = self._checked, None
         if checked is not None:
             self._check_at, self._rereads = -inf, True
         try:
-            return await self._step() if self._consensus.may_serve() else RETRY_S / 5
+            return await self._step() if may_serve else RETRY_S / 5
         finally:
             if checked is not None:
                 checked.set()  # `_run` notes a failure before any waiting task runs.
@@ -235,8 +239,8 @@ class Archiver:
         if fault is None and is_leader:
             fault = await self._checker.check(self.destination.timeline(archive), chain)
         if fault is None and is_leader and self._rereads:
-            with trio.move_on_after(REREAD_S_MAX):
-                fault = await ChainChecker(self._helpers).check(self.destination.timeline(archive), chain)
+            until = trio.current_time() + REREAD_S
+            fault = await ChainChecker(self._helpers).check(self.destination.timeline(archive), chain, until=until)
         if fault is not None:
             return fault
         await self._check_encryption(archive, chain, self._checker.encryption_keys if is_leader else set())

@@ -130,7 +130,7 @@ class SegmentWriter:
     async def flush(self) -> None:
         """Returns once the applied entries are archived, or can't be. The caller sets a deadline."""
         self.want(index := self._consensus.view.applied_index)
-        while self.failure is None and self._consensus.may_serve():
+        while self.failure is None and self._destination.is_leader:
             archive = self._destination.archive()
             if archive is None or archive.chain is None or archive.chain.end >= index:
                 return

@@ -2,8 +2,10 @@
 
 from functools import partial
 from hashlib import sha256
+from math import inf
 
 import structlog
+import trio
 
 from keycluster.cluster.environment import Helpers, ObjectStore
 from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment
@@ -27,8 +29,11 @@ class ChainChecker:
         self.encryption_keys: set[str] = set()
         """The KMS keys with which the store has encrypted those objects."""
 
-    async def check(self, timeline: Timeline, chain: ArchiveChain) -> ChainFault | None:
-        """Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises `ObjectStoreFailed`."""
+    async def check(self, timeline: Timeline, chain: ArchiveChain, *, until: float = inf) -> ChainFault | None:
+        """Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises `ObjectStoreFailed`.
+
+        It begins no segment after the time `until`, but abandons none either: a slow one may be a damaged one.
+        """
         listed = next((one for one in await timeline.snapshots() if one.snapshot == chain.snapshot), None)
         if listed is None or not listed.is_complete:
             return ChainFault.MISSING
@@ -46,6 +51,8 @@ class ChainChecker:
                 self._snapshot, self._segment = chain.snapshot.id, None
             read_upto = 0 if self._segment is None else self._segment.last
             for segment in [one for one in path.segments if read_upto < one.last <= chain.end][:PAGE_NAMES]:
+                if trio.current_time() > until:
+                    break
                 name = names.segment_name(segment)
                 await self._helpers.compute(partial(checked_head, await read_segment(timeline, segment), segment, None))
                 self.encryption_keys |= await timeline.encryption_keys([name])

@@ -233,8 +233,10 @@ def _open_http(environment: Mapping[str, str]) -> OpenerDirector:
     """Creates a client that trusts the CAs that `obstore` does, and follows no redirect."""
     context, opener = trusting(), OpenerDirector()
     # A Python that isn't the distribution's has a list of its own, which lacks the company's CAs.
-    for path in (*filter(os.path.exists, _SYSTEM_CAS), *filter(None, [environment.get("AWS_CA_BUNDLE")])):
-        context.load_verify_locations(cadata=read_text(Path(path).read_bytes()).encode("ascii", "ignore").decode())
+    for path in filter(os.path.exists, _SYSTEM_CAS):
+        context.load_verify_locations(path)  # `cadata` would hold the GIL, and so the event loop, for 50 ms.
+    if bundle := environment.get("AWS_CA_BUNDLE"):
+        context.load_verify_locations(cadata=read_text(Path(bundle).read_bytes()).encode("ascii", "ignore").decode())
     for handler in (ProxyHandler(), HTTPHandler(), HTTPSHandler(context=context), UnknownHandler()):
         opener.add_handler(handler)
     return opener

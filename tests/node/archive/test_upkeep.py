@@ -280,3 +280,27 @@ def test_nothing_that_the_regions_own_key_encrypts_counts_as_backed_up():
         assert (backups.is_archived, backups.exposure.keys, len(scene.names("snapshots"))) == (True, 0, 2)
 
     play(body, shape=ALONE, strict=True)
+
+
+@pytest.mark.parametrize("slip", ["encryption", "decay"])
+def test_a_requested_check_outlasts_a_lapse_of_the_leaders_lease(slip, monkeypatch):
+    """`doctor` takes the end of the check for its result."""
+    monkeypatch.setattr(archiver, "CHECK_EVERY_S", 300)
+
+    async def body(scene):
+        key, node = await scene.caught_up(), scene.region.leader().running
+        await node.archiver.check_now()
+        if slip == "encryption":
+            scene.store.default_key = key
+        else:
+            scene.store.rotten.add(scene.names("changes")[-1])
+        consensus, renewed_at = node.member.consensus, trio.current_time() + 0.3
+        may_serve = consensus.may_serve
+        monkeypatch.setattr(consensus, "may_serve", lambda: may_serve() and trio.current_time() >= renewed_at)
+        await node.archiver.check_now()
+        found = node.archiver.condition()
+        assert (found.own_key, bool(found.repaired)) == ((key, False) if slip == "encryption" else (None, True))
+        if slip == "decay":
+            expect_error(scene, "begins again")
+
+    play(body, shape=ALONE)
