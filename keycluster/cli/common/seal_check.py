@@ -52,7 +52,7 @@ def check_with_seals(start: NextStart, *, runs_programs: bool = True) -> list[Fi
     Without `runs_programs`, only key files are used.
     """
     findings, data, disk = check_startup(start), start.config.data, RealDisk()
-    if any(finding.is_error for finding in check_data(start)):
+    if any(finding.is_error for finding in check_data(start)) and not os.access(data / SEALED_NAME, os.R_OK):
         return [*findings, skipped("seal: the seals, because the data directory is unusable")]
     why = "which only a starting node verifies"
     if not disk.size(data / SEALED_NAME):
