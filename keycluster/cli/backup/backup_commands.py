@@ -101,7 +101,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     group = noun(commands, "backup")
     create = region_command(group, "create", "back up a region", _backup, description=CREATE_DESCRIPTION)
-    create.usage = "%(prog)s (FILE | --to PLACE) [options]"
+    create.usage = "%(prog)s (FILE | --to PLACE) [--env-file FILE] [options]"
     create.add_argument("words", nargs="*", metavar="FILE", help="the backup file to write")
     create.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
     create.add_argument(
