@@ -129,7 +129,7 @@ def test_operations_that_change_something_are_told_from_those_that_do_not() -> N
     }
     reads = re.compile(
         r"CreateBackup|ReadBackup|Describe|List|Lookup|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate|Search"
-        r"|Sign|Verify|DeriveSharedSecret|Encapsulate|Decapsulate|Preview|Check"
+        r"|Sign|Verify|DeriveSharedSecret|Encapsulate|Decapsulate|Preview|Check|Find"
         r"|Get(?!ParametersForImport)"  # That operation stores a secret in the key's row.
     )
     assert found == {name: reads.match(name) is None for name in NAMES}

@@ -15,7 +15,7 @@ from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, client_of,
 
 def test_a_limited_scope_allows_no_write_but_recording_a_backup() -> None:
     allowed = {name for name, operation in OPERATIONS.items() if operation.scopes}
-    writes = {name for name in allowed if not name.startswith(("List", "Describe"))}
+    writes = {name for name in allowed if not name.startswith(("List", "Describe", "Find"))}
     assert writes == {"NodeStatus", "CreateBackup", "ReadBackup", "RecordBackup"}
 
 

@@ -35,9 +35,9 @@ def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.
     for name in CREDENTIALS:
         monkeypatch.delenv(name, raising=False)
     machines.start("a1")
-    assert machines.end_of("a1") == 1
-    wanted = "keycluster: s3://trail/kms needs AWS_ACCESS_KEY_ID in the environment"
-    assert machines.log("a1").splitlines()[-1] == wanted
+    machines.run("key", "list")
+    wait_for(lambda: "s3://trail/kms needs AWS_ACCESS_KEY_ID in the environment" in machines.log("a1"))
+    assert machines.stop("a1") == 0
 
     with misbehaving("503 SlowDown") as (address, store):
         for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():

@@ -53,6 +53,7 @@ class MemoryState(StateView):
     """Applied state in dictionaries, with StateView's reads and StateTx's writes. `reads` lists the rows read."""
 
     applied_index = LogIndex(0)
+    applied_term = 1
 
     def __init__(self) -> None:
         self.tables: dict[int, dict[bytes, bytes]] = {}
