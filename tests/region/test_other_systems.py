@@ -65,7 +65,7 @@ SERVER_LINES = (
     "dev --dir region", "node --config c", "init --config c --endpoints e", "join --config c --token-file t",
     "recover --config c", "restore b --config c --endpoints e", "config check c", "seal change --config c --key-file k",
     "access-key recover --config c --save s", "hsm status --tenant t", "bench", "simulate --core", "torture --dir d",
-    "kubernetes-kms --key k --socket s", "kubernetes-init --settings s --pod p --host h", "setup",
+    "kubernetes-kms --key k --socket s", "kubernetes-init --settings s --pod p --host h", "setup", "key take-back b",
 )  # fmt: skip
 USE_CLIENTS = """
 import asyncio, sys

@@ -18,9 +18,9 @@ from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, find_archive_end
 from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.identity.certificates import certified_for
-from keycluster.node.membership.archive_comparison import ArchiveEnd, ArchiveNotChecked, find_archive_end
 from keycluster.node.membership.recovery import (
     RecoveryRefused,
     Survivor,

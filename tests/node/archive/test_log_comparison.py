@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.node.archive import log_comparison
 from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.log_comparison import ArchiveNotChecked, find_archive_end
 from keycluster.node.archive.names import segment_name, timeline_prefix
-from keycluster.node.membership import archive_comparison
-from keycluster.node.membership.archive_comparison import ArchiveNotChecked, find_archive_end
 from keycluster.node.system.environment import real_environment
 
 OLDER, OWN, NEWER = (f"2027010{day}T000000Z-{'0' * 16}" for day in "123")
@@ -18,8 +18,8 @@ OLDER, OWN, NEWER = (f"2027010{day}T000000Z-{'0' * 16}" for day in "123")
 @pytest.fixture(autouse=True)
 def survivor(monkeypatch):
     archive = SimpleNamespace(timeline=OWN, chain=SimpleNamespace(end=40))
-    monkeypatch.setattr(archive_comparison, "load_region", lambda _: SimpleNamespace(region_id="id"))
-    monkeypatch.setattr(archive_comparison, "load_archive", lambda _: archive)
+    monkeypatch.setattr(log_comparison, "load_region", lambda _: SimpleNamespace(region_id="id"))
+    monkeypatch.setattr(log_comparison, "load_archive", lambda _: archive)
 
 
 @pytest.mark.parametrize(
@@ -49,6 +49,6 @@ async def test_a_silent_store_is_not_checked(monkeypatch):
     async def hang(_):
         await trio.sleep(1)
 
-    monkeypatch.setattr(archive_comparison, "LIST_S_MAX", 0.01)
+    monkeypatch.setattr(log_comparison, "LIST_S_MAX", 0.01)
     with pytest.raises(ArchiveNotChecked, match="wasn't listed within"):
         await find_archive_end(SimpleNamespace(folders=hang), "dc", None, log_end=50)
