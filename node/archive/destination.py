@@ -6,10 +6,17 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster import features
 from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment, ArchiveRecord, load_archive
-from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.schema.region.archive import (
+    ArchiveChain,
+    ArchivedSegment,
+    ArchiveRecord,
+    NoteFork,
+    load_archive,
+)
+from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
@@ -102,6 +109,23 @@ class Destination:
                     return ChainFault.DIVERGED if is_current else None
             return None
         raise ObjectStoreFailed(f"no response within {2 * REQUEST_S:.0f} s")
+
+    async def note_successor(self, archive: ArchiveRecord) -> None:
+        """Makes the region warn of a timeline that is newer than all it knows.
+
+        The region may have been recovered or restored elsewhere, so that these nodes serve its past. But a restore
+        drill looks the same, and must stop nothing.
+        """
+        if region_version(self._consensus.view) < features.ROLLBACK_DETECTION.since:
+            return
+        directory = self.timeline(archive).prefix.removesuffix(f"{archive.timeline}/")
+        listed = [one.removeprefix(directory).removesuffix("/") for one in await self.store.folders(directory)]
+        newest = max(filter(names.TIMELINE.fullmatch, listed), default="")  # Names begin with the time.
+        region, current = load_region(self._consensus.view), self.archive()
+        if region is None or current is None or not self._consensus.may_serve():
+            return  # An outdated state may not know the region's own newest timeline.
+        if newest > max(current.timeline, region.known_timeline):
+            await self.record(NoteFork(newest))
 
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
         """Whether a segment beyond the chain is anything but an unrecorded attempt to continue it with this log."""

@@ -27,6 +27,11 @@ class ArchiveEnd:
     timeline: str
     index: int
 
+    @property
+    def name(self) -> str:
+        """The last part of the timeline's path."""
+        return self.timeline.rpartition("/")[2]
+
 
 async def find_archive_end(store: ObjectStore, region: str, state: StateReader, *, log_end: int) -> ArchiveEnd:
     """Returns the furthest end of the state's timeline and of all newer ones. Raises `ArchiveNotChecked`."""

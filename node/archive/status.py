@@ -65,8 +65,8 @@ def archive_warnings(state: StateReader, condition: ArchiverCondition | None) ->
     if region is not None and region.contested_timeline:
         yield (
             f"the archive's timeline {region.contested_timeline} has writes that this region lacks: it was rolled "
-            "back, or a copy has run. Repeat lost revocations, look for lost keys with `keycluster key take-back`, and "
-            "then run `keycluster region archive acknowledge`"
+            "back or recovered, or a copy has run. Unless that was a drill, repeat lost revocations, and look for lost "
+            "keys with `keycluster key take-back`. Then run `keycluster region archive acknowledge`"
         )
     if condition is None:
         if archive is not None:

@@ -118,7 +118,11 @@ class RegionLinks:
             nursery.start_soon(self._transfer, link, channel)
             while True:
                 health.last_contact = channel.last_contact
-                await trio.sleep(PING_EVERY_S)
+                await trio.sleep_until(due := trio.current_time() + PING_EVERY_S)
+                # A sole voter keeps its term through a pause. Waiting for the ping to fail would keep its comparison
+                # too, and it would call the material invalid that the other region has created meanwhile.
+                if trio.current_time() > due + PING_EVERY_S:
+                    raise LinkDown("this node was paused")
                 await channel.ping()
                 health.error = None
 

@@ -33,6 +33,7 @@ from keycluster.cluster.raft.messages import (
     encode_version,
 )
 from keycluster.cluster.schema.commands import CommandMalformed, decode_payload, encode_command, region_caller, stamp
+from keycluster.cluster.schema.region.archive import NoteFork
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, RecoverRegion, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.apply import apply_entry
@@ -122,8 +123,10 @@ async def check_others_are_gone(
         raise RecoveryRefused("; ".join(sorted(found)))
 
 
-async def go_on_alone(config: NodeConfig, stores: Stores, sealed_file: SealedFile, *, environment: Environment) -> None:
-    """Makes the node its region's only voter.
+async def go_on_alone(
+    config: NodeConfig, stores: Stores, sealed_file: SealedFile, *, environment: Environment, further_timeline: str = ""
+) -> None:
+    """Makes the node its region's only voter. The region warns of `further_timeline`, whose later writes it loses.
 
     Raises `RecoveryRefused`, or `StoreError`, after which the node may or may not be recovered.
 
@@ -132,18 +135,20 @@ async def go_on_alone(config: NodeConfig, stores: Stores, sealed_file: SealedFil
     """
     await trio.sleep((config.timing.election_ns + config.timing.lease_ns) / SECOND)
     now = environment.clock.wall()
-    await environment.disk.run(lambda: _decide(config.node, stores, sealed_file, now))
+    await environment.disk.run(lambda: _decide(config.node, stores, sealed_file, now, further_timeline))
 
 
-def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime) -> None:
+def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime, further_timeline: str) -> None:
     log, end = stores.log, _end_of(stores)
     term = Term(log.hard_state.term + 1)
     version = max(end.version, features.MAJORITY_RECOVERY.since)
-    command = encode_command(RecoverRegion(node), region_caller(node))
+    commands = [encode_command(RecoverRegion(node), region_caller(node))]
+    if further_timeline and version >= features.ROLLBACK_DETECTION.since:
+        commands.append(encode_command(NoteFork(further_timeline), region_caller(node)))
     content = [
         (EntryKind.LEADER, node.encode()),
         *([(EntryKind.VERSION, encode_version(version))] if version > end.version else []),
-        (EntryKind.COMMAND, stamp(command, max(end.time, ClusterTime(now)), end.running_ns)),
+        *((EntryKind.COMMAND, stamp(one, max(end.time, ClusterTime(now)), end.running_ns)) for one in commands),
         (EntryKind.MEMBERSHIP, encode_membership_entry(Membership(voters=(node,)))),
     ]
     entries = [

@@ -1,10 +1,13 @@
 """The commands of docs/operate/failback.md, with two regions of real processes and applications that never stop."""
 
+import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -12,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from keycluster import SyncKeyClient, read_endpoints
+from keycluster import SyncKeyClient, Tag, read_endpoints
 from keycluster.node.config import load_config
+from keycluster.node.links.supervisor import PING_EVERY_S
 from tests.support.region.machines import Machines
 from tests.support.region.standby_sites import create_identities
 from tests.support.site.page import PAGES, ROOT, blocks
@@ -68,7 +72,7 @@ class Site(Machines):
         script, west = BLOCKS[heading][number], self.folder.with_name("west")
         shutil.copy(west / "region.json", west / "west.json")
         done = subprocess.run(
-            ["bash", "-ec", script],
+            ["bash", "-c", script],
             input="y\n",
             cwd=west,
             env=variables,
@@ -203,3 +207,51 @@ def test_no_call_fails_and_no_revocation_is_undone_unannounced(sites, way, monke
             east.follow("After a restore", 1)
         all_use(east)
     assert [one.active for one in east.call("list_access_keys").access_keys if one.access_key_id == leaver] == [False]
+
+
+def test_a_second_replay_keeps_the_operators_repairs(sites):
+    east, _, used, key = sites
+    east.stop("n")
+    old_disk = shutil.copytree(east.data, east.folder / "snapshot")
+    east.start("n")
+    east.call("tag_resource", key_id=key, tags=[Tag(tag_key="access", tag_value="open")])
+    east.rotate(used)
+    east.stop("n")
+    shutil.rmtree(east.data)
+    east.forget_operator()
+    old_disk.rename(east.data)
+    east.run("access-key", "recover", *east.config("n"), "--save", "region.json")
+    east.start("n")
+    replay = ("region", "confirm-restore", "--trail", "trail", "--replay", "--accept-unsigned", "--yes")
+    east.run(*replay, "--no-confirm")
+    assert east.call("list_resource_tags", key_id=key).tags[0].tag_value == "open"
+    east.call("tag_resource", key_id=key, tags=[Tag(tag_key="access", tag_value="blocked")])
+    east.run(*replay)
+    assert east.call("list_resource_tags", key_id=key).tags[0].tag_value == "blocked"
+
+
+def test_a_paused_region_does_not_wait_for_a_ping_to_doubt_its_comparison(sites):
+    east, west, *_ = sites
+    wait_for(lambda: not east.call("list_nodes").may_be_behind)
+    try:
+        for site in (east, west):
+            os.kill(site.pid("n"), signal.SIGSTOP)
+        time.sleep(2 * PING_EVERY_S + 1)
+        os.kill(east.pid("n"), signal.SIGCONT)
+        wait_for(lambda: east.call("list_nodes").may_be_behind)
+        assert "this node was paused" in east.log("n")
+    finally:
+        for site in (east, west):
+            os.kill(site.pid("n"), signal.SIGCONT)
+
+
+def test_policies_differ_by_their_content_and_not_by_their_layout(sites):
+    east, west, key, _ = sites
+    for name, count in (("acme corp", 0), ("acmecorp", 1)):
+        for site, tenant, indent in ((east, "acme corp", None), (west, name, 2)):
+            values = {"kms:EncryptionContext:tenant": [tenant, "arn:aws:sqs:east:123456789012:queue"]}
+            statement = {"Effect": "Allow", "Principal": {"AWS": "123456789012"}, "Action": "kms:*", "Resource": "*"}
+            statements = [statement, statement | {"Effect": "Deny", "Condition": {"StringEquals": values}}]
+            policy = json.dumps({"Version": "2012-10-17", "Statement": statements}, indent=indent)
+            site.call("put_key_policy", key_id=key, policy=policy)
+        assert f"{count} difference" in east.follow("After a power cut", status=1)

@@ -124,6 +124,8 @@ def test_a_revocation_that_the_standby_missed_is_not_undone_unannounced(tmp_path
         shown = follow(sites, "Promote the standby", 1, on="b1")
         assert all(text in shown for text in ("entries further", "region restore", "key take-back"))
         assert "known missing  nothing" not in shown
+        with sites.admin() as admin:
+            assert "has writes that this region lacks" in " ".join(admin.at("b1").node_status().warnings)
 
 
 def test_recover_reads_a_bucket_with_the_nodes_variables_and_proceeds_without_it(tmp_path, monkeypatch):

@@ -1,8 +1,8 @@
 """Whether the region has compared its multi-Region keys with each linked region since they were last apart.
 
 Meanwhile the other region may have promoted its replicas and rotated them. A comparison counts only in the Raft term of
-the leader that made it. So it ends with every outage of this region, before any node serves again, and needs no write.
-The leader ends it when the link fails.
+the leader that made it. So it ends with every restart of this region, before any node serves again, and needs no write.
+The leader ends it when the link fails, and right after a pause of its own.
 """
 
 from typing import ClassVar, Final

@@ -136,8 +136,16 @@ class StopArchive(Body, frozen=True, tag=169):
     since: ClassVar[int] = features.ARCHIVE.since
 
 
+class NoteFork(Body, frozen=True, tag=179):
+    """Internal: a timeline has writes that the region lacks. The region only warns."""
+
+    since: ClassVar[int] = features.ROLLBACK_DETECTION.since
+
+    timeline: str
+
+
 class AcknowledgeFork(Body, frozen=True, tag=177):
-    """An operator has dealt with the foreign writes that made the region leave a timeline."""
+    """An operator has dealt with the archived writes that the region lacks."""
 
     since: ClassVar[int] = features.ROLLBACK_DETECTION.since
 
@@ -205,6 +213,7 @@ DECLARATIONS: Final = (
         details=_configuration_details,
         restore=_NO_REPLAY,
     ),
+    unaudited_internal(NoteFork, grows=False, cost=size_only),
     unaudited_internal(RecordArchivedSnapshot, grows=False, cost=size_only),
     unaudited_internal(RecordArchivedSegment, grows=False, cost=size_only),
 )

@@ -37,6 +37,7 @@ class RegionRecord(Record, frozen=True):
     fork: Annotated[TimelineFork | None, Since(5)] = None  # The latest one.
     contested_timeline: Annotated[str, Since(5)] = ""
     """A timeline in which the region has found writes that aren't its own, until an operator acknowledges that."""
+    known_timeline: Annotated[str, Since(5)] = ""  # The newest one that the region has left, or has warned of.
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

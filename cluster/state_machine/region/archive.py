@@ -18,6 +18,7 @@ from keycluster.cluster.schema.region.archive import (
     ArchiveChain,
     ArchiveRecord,
     ConfigureArchive,
+    NoteFork,
     RecordArchivedSegment,
     RecordArchivedSnapshot,
     ReleaseKeyMaterial,
@@ -98,6 +99,12 @@ def stop_archive(transition: Transition, body: StopArchive) -> admin.StopArchive
     return admin.StopArchiveResponse()
 
 
+def note_fork(transition: Transition, body: NoteFork) -> None:
+    known = max(transition.region.known_timeline, body.timeline)
+    transition.region = replace(transition.region, contested_timeline=body.timeline, known_timeline=known)
+    store(transition.state, Table.REGION, ONLY_ROW, transition.region)
+
+
 def acknowledge_fork(transition: Transition, body: AcknowledgeFork) -> admin.AcknowledgeForkResponse:
     store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, contested_timeline=""))
     return admin.AcknowledgeForkResponse()
@@ -115,7 +122,8 @@ def leave_timeline(transition: Transition, *, after: LogIndex) -> None:
     """Makes the present timeline, if there is one, the parent of the next."""
     archive = load_archive(transition.state)
     if transition.version >= features.TIMELINE_PARENTS.since and archive is not None and archive.timeline:
-        transition.region = replace(transition.region, fork=TimelineFork(archive.timeline, after))
+        known = max(transition.region.known_timeline, archive.timeline)  # Fast clocks may have named it.
+        transition.region = replace(transition.region, fork=TimelineFork(archive.timeline, after), known_timeline=known)
         store(transition.state, Table.REGION, ONLY_ROW, transition.region)
 
 
@@ -172,5 +180,6 @@ HANDLERS: Final[Handlers] = {
     RecordArchivedSegment: record_segment,
     ReleaseKeyMaterial: release_key_material,
     StopArchive: stop_archive,
+    NoteFork: note_fork,
     AcknowledgeFork: acknowledge_fork,
 }

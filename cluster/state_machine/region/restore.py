@@ -72,6 +72,7 @@ def note_rollback(transition: Transition, body: NoteRollback) -> None:
     archive, region = load_archive(transition.state), transition.region
     if archive is None or archive.timeline != body.timeline:
         raise ConflictException(OUTDATED)
+    transition.region = replace(region, contested_timeline=body.timeline)  # A confirmation brings no lost key back.
     leave_timeline(transition, after=body.after)
     discard_chain(transition, needs_timeline=True)
     delete_rows(transition.state, Table.JOIN_TOKENS)

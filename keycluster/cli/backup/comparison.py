@@ -9,6 +9,7 @@ from typing import Final
 import anyio
 
 from keycluster import KeyClient
+from keycluster.cli.backup.record_delivery import deliver_records
 from keycluster.cli.backup.replay_report import target_of
 from keycluster.cli.common.connection import client_for, endpoints_file, other_regions, read_region, run_calls
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
@@ -16,7 +17,6 @@ from keycluster.cli.common.trail_files import open_sources, readings
 from keycluster.cluster.schema.declaration import Effect
 from keycluster.cluster.schema.operations import AUDITED_WRITES
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import KeyclusterError
 from keycluster.health.findings import counted
 from keycluster.node.audit.digests.signing_key import to_pem
 from keycluster.node.audit_tools.checking.coverage import UNDELIVERED, check_coverage
@@ -55,7 +55,8 @@ def compare(options: argparse.Namespace, output: Output) -> int:
             if not await _has_caught_up(near, other.region):
                 unchecked.append(f"the keys' final materials, because the link to {other.region} isn't active")
             sides = await _read_side(near, other.region), await _read_side(far, own.region)
-            unchecked.extend(await _undelivered(far) if options.trail else ())
+            late = await deliver_records(far) if options.trail else []
+            unchecked.extend(f"the revocations whose records node {node} hasn't delivered" for node in late)
             return sides
 
     here, there = run_calls(read_both)
@@ -120,19 +121,6 @@ async def _read_side(client: KeyClient, peer: str) -> _Side:
     return _Side(
         status.region, keys, await client.describe_restore(), datetime.fromtimestamp(status.cluster_time or 0, UTC)
     )
-
-
-async def _undelivered(client: KeyClient) -> list[str]:
-    """Makes each node deliver its audit records. Returns a line for each that doesn't."""
-    lines = []
-    for member in (await client.node_status()).members:
-        try:
-            is_delivered = member.role is None or (await client.at(member.node_id).deliver_audit_records()).is_delivered
-        except (KeyclusterError, ValueError):  # The endpoints file may lack the node.
-            is_delivered = False
-        if not is_delivered:
-            lines.append(f"the revocations whose records node {member.node_id} hasn't delivered")
-    return lines
 
 
 def _differences(here: _Side, there: _Side) -> Iterator[tuple[str, ...]]:

@@ -101,7 +101,8 @@ def _run(options: argparse.Namespace, output: Output) -> int:
     output.result({}, lines=[CONFIRMED])
     print(
         "keycluster: warning: the audit trail was not checked. Access that was revoked after the backup works again, "
-        "unless you have revoked it again. `keycluster audit query PLACE --writes --since TIME` lists the writes",
+        "unless you have replayed or repeated that. `keycluster audit query PLACE --writes --since TIME` lists the "
+        "writes",
         file=sys.stderr,
     )
     return 0
@@ -164,6 +165,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 
 def _review(options: argparse.Namespace) -> "Review":
     """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
+    from keycluster.cli.backup.record_delivery import deliver_records
     from keycluster.cli.backup.replay_report import Review
     from keycluster.cluster.schema.replay.revocations import ROOT_MANAGES
     from keycluster.node.audit_tools.checking.coverage import check_coverage, has_digest_near
@@ -174,6 +176,8 @@ def _review(options: argparse.Namespace) -> "Review":
     restore = with_client(options, lambda client: client.describe_restore(timeout=options.timeout))
     backup_time, restore_time = _times(restore, options.since)
     keys = _public_keys(options, restore)
+    # The plan spares what an operator has set since the restore, but only if the trail has those writes.
+    late = with_client(options, deliver_records)
     with open_sources(options.trail) as sources:
         with listing(), readings(None) as reading:
             earliest = earliest_date(
@@ -217,6 +221,10 @@ def _review(options: argparse.Namespace) -> "Review":
         proof = "and no digest of the day before" if restore.from_archive else "not even the backup"
         problems.append(f"the trail has no write of region {restore.region} since the backup, {proof}")
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
+    warnings += (
+        f"node {node} hasn't delivered its records, so a replay may overwrite changes made since the restore"
+        for node in late
+    )
     return Review(writes, backup_time, restore_time, coverage.gaps, problems, warnings, earliest)
 
 

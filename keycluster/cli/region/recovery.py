@@ -77,7 +77,8 @@ async def _recover(
         sealed_file = SealedFile(
             folder.secrets, folder.seal, data=config.data, disk=environment.disk, entropy=environment.entropy
         )
-        await go_on_alone(config, folder.stores, sealed_file, environment=environment)
+        further = archive.name if isinstance(archive, ArchiveEnd) and _further(survivor, archive) else ""
+        await go_on_alone(config, folder.stores, sealed_file, environment=environment, further_timeline=further)
     if output.json:
         output.result({**_facts(config, survivor, archive), "Recovered": is_agreed})
     if not is_agreed:

@@ -5,7 +5,7 @@ import trio
 
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.node.archive import segment
-from tests.support.node.archive_scene import play, soon
+from tests.support.node.archive_scene import ALONE, play, soon
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def test_only_the_regions_own_segments_stop_it(is_forged, monkeypatch):
                 await scene.caught_up()
         assert await cold_start(scene, disks) == is_forged
         await soon(lambda: scene.archive.timeline != timeline and scene.archive.chain)
-        assert bool(load_region(scene.region.view()).contested_timeline) == is_forged
+        assert load_region(scene.region.view()).contested_timeline == timeline
         scene.region.checks.failures.clear()  # They rightly report that the nodes have lost entries.
 
     play(body)
@@ -58,3 +58,23 @@ def test_a_node_that_has_only_missed_writes_stops_nothing():
         await scene.caught_up()
 
     play(body)
+
+
+def test_a_newer_timeline_is_warned_of_until_it_is_acknowledged():
+    """The region was recovered or restored elsewhere, and its old nodes start again."""
+
+    async def body(scene):
+        async def warnings():
+            await scene.region.leader().running.archiver.check_now()
+            return " ".join(await scene.warnings(scene.region.leader()))
+
+        await scene.caught_up()
+        own, part = scene.archive.timeline, scene.names("snapshots")[0]
+        for other in (f"2001{own[4:]}", f"2098{own[4:]}", f"2099{own[4:]}"):
+            scene.store.objects[part.replace(own, other)] = scene.store.objects[part]
+            assert await cold_start(scene)
+            assert (other in await warnings()) == (other > own)
+            await scene.client.acknowledge_fork()
+            assert not await warnings()
+
+    play(body, shape=ALONE)

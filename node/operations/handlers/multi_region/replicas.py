@@ -1,5 +1,6 @@
 """Request handlers for multi-Region keys."""
 
+import re
 from hashlib import sha256
 from typing import Final
 
@@ -43,6 +44,7 @@ WAIT_S_MAX: Final = 3.0
 FIRST_POLL_S: Final = 0.01
 POLL_S_MAX: Final = 0.2
 RELATED_KEYS_PAGE_DEFAULT: Final = 100
+_STRING_OR_SPACE: Final = re.compile(r'("(?:[^"\\]|\\.)*")|\s+')
 CROSS_REGION_WRITES: Final = ("ReplicateKey", "UpdatePrimaryRegion")
 """The other region records these calls too, under the request id in their command."""
 
@@ -138,7 +140,7 @@ def related_keys_page(
     entries = tuple(
         replace(
             _related_key_entry(state, key, request.related_region, now, is_outdated=is_incomplete),
-            settings=_settings(key) if request.with_settings else None,
+            settings=_settings(key, request.related_region) if request.with_settings else None,
         )
         for key in keys
         if is_incomplete or request.with_settings or _is_requested(key, request)
@@ -146,8 +148,10 @@ def related_keys_page(
     return admin.ListRelatedKeysResponse(keys=entries, next_marker=key_ids[limit - 1] if key_ids[limit:] else None)
 
 
-def _settings(key: KeyRecord) -> admin.ReplicaSettings:
-    policy = "".join((key.policy or "").replace(f":{shared_of(key).region}:", "::").split())
+def _settings(key: KeyRecord, other_region: str) -> admin.ReplicaSettings:
+    policy = _STRING_OR_SPACE.sub(r"\1", key.policy or "")
+    for region in (shared_of(key).region, other_region):
+        policy = policy.replace(f":{region}:", "::")
     return admin.ReplicaSettings(
         aliases=key.aliases,
         policy_sha256=sha256(policy.encode()).hexdigest(),
