@@ -32,7 +32,7 @@ def outage(region):
     async def refuse(*_arguments):
         raise ObjectStoreFailed("it is down")
 
-    store = region.node("n0").archiver._destination.store
+    store = region.node("n0").archiver.destination.store
     store.create = refuse
     yield
     del store.create
