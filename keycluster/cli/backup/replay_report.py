@@ -113,6 +113,8 @@ class Review:
             f"{_time(self.backup_time)}, in {len(lost):,} {'key' if len(lost) == 1 else 'keys'}. Data that was "
             "encrypted under it can't be decrypted. Imported material may be an exception, if it was imported before"
         )
+        if any("mrk-" in key for key in lost):
+            yield "lost: a multi-Region key gets its material back from a related key, once that link is confirmed"
         yield "lost: if you restored to an archive's end, then the archive was behind, or its end was cut off"
         for key, writes in islice(lost.items(), LOST_KEYS_SHOWN_MAX):
             yield f"lost: key {key}: {', '.join(dict.fromkeys(write.record.event.operation for write in writes))}"

@@ -78,11 +78,22 @@ async def find_problems(
                 problems[node] = f"may lack writes: it doesn't serve, and has applied entry {status.applied_index}"
             elif status.role != "learner" and not may_vote:
                 problems[node] = "is no standby: it isn't a learner"
+            elif not may_vote and (reason := _why_no_standby(status)):
+                problems[node] = f"is no standby: {reason}"
 
     async with anyio.create_task_group() as tasks:
         for node in nodes:
             tasks.start_soon(check, node)
     return problems
+
+
+def _why_no_standby(status: "NodeStatusResponse") -> str | None:
+    own = next((one for one in status.members if one.node_id == status.node_id), None)
+    if own is None or (own.state, own.next_role) != ("active", None):
+        return "it is being removed or promoted"
+    if any(one.role == "voter" and one.az == own.az for one in status.members):
+        return f"its AZ {own.az} has a voter"
+    return None
 
 
 def _switch(options: argparse.Namespace, output: Output) -> None:
