@@ -123,7 +123,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
         for name in ("runbook", "install", "backups", "restore", "take-back", "failback", "seals", "sites", "upgrade")
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
-    commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|\n]+)", scripts, re.MULTILINE)
+    commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|&\n]+)", scripts, re.MULTILINE)
     commands += re.findall(r"`keycluster ([a-z-]+ [^`…\[]*(?:--|[A-Z])[^`…\[]*)`", pages)
     assert len(commands) > 50
     parser = build_parser()
