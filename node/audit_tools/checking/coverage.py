@@ -90,11 +90,15 @@ def check_coverage(
 
 
 def has_digest_near(sources: Sequence[Source], region: str, time: datetime, *, until: datetime) -> bool:
-    """Whether the trail has a digest of the region from before `until`, at most the longest interval before `time`.
+    """Whether the trail has a file of the region from before `until`, at most the longest interval before `time`.
 
-    Even an idle region writes one, so its absence shows that this is another trail. Raises OSError.
+    Even an idle region writes digests, so their absence shows that this is another trail. In its first hour a region
+    has only log files. Those count up to `time`, since their names are too coarse to exclude a restored region's own.
+    Raises OSError.
     """
     earliest = time - timedelta(seconds=DIGEST_SECONDS_MAX)
-    names = TrailFiles(sources, since=earliest.date()).names
-    ends = filter(None, (time_of(name) for name in names if f"/{region}/" in name and DIGEST.fullmatch(name)))
-    return any(earliest <= end < until.replace(microsecond=0) for end in ends)
+    for name in TrailFiles(sources, since=earliest.date()).names:
+        latest = until.replace(microsecond=0) if DIGEST.fullmatch(name) else time
+        if f"/{region}/" in name and (written := time_of(name)) and earliest <= written < latest:
+            return True
+    return False
