@@ -9,7 +9,6 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.common.readiness import check_ready
 from keycluster.cli.region import ready_command
 from keycluster.cli.region.config_check import check_config
 from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey
@@ -119,7 +118,7 @@ async def test_ready_names_each_reason_while_health_succeeds(tmp_path, monkeypat
         path.write_text(write_hsm_config(cluster.configs[1]))
 
         async def ready():
-            await trio.to_thread.run_sync(check_ready, ready_command._configured_url(path))
+            await trio.to_thread.run_sync(ready_command._check_configured, path)
 
         await ready()
         node.log.trouble = "/var/lib/hsm: no space"
