@@ -168,7 +168,7 @@ def _review(options: argparse.Namespace) -> "Review":
     from keycluster.cli.backup.record_delivery import deliver_records
     from keycluster.cli.backup.replay_report import Review
     from keycluster.cluster.schema.replay.revocations import ROOT_MANAGES
-    from keycluster.node.audit_tools.checking.coverage import check_coverage, has_digest_near
+    from keycluster.node.audit_tools.checking.coverage import check_coverage, has_file_near
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit_tools.replay.plan import MARGIN, plan_replay
     from keycluster.node.audit_tools.replay.writes import earliest_date, read_writes
@@ -196,7 +196,7 @@ def _review(options: argparse.Namespace) -> "Review":
                 until=restore_time,
                 progress=lambda done, _total: show(done),
             )
-        is_quiet = restore.from_archive and has_digest_near(sources, restore.region, since, until=restore_time)
+        is_quiet = restore.from_archive and has_file_near(sources, restore.region, since, until=restore_time)
         with readings(len(files)) as reading:
             writes = plan_replay(
                 read_writes(

@@ -89,7 +89,7 @@ def check_coverage(
     return coverage
 
 
-def has_digest_near(sources: Sequence[Source], region: str, time: datetime, *, until: datetime) -> bool:
+def has_file_near(sources: Sequence[Source], region: str, time: datetime, *, until: datetime) -> bool:
     """Whether the trail has a file of the region from before `until`, at most the longest interval before `time`.
 
     Even an idle region writes digests, so their absence shows that this is another trail. In its first hour a region
