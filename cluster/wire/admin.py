@@ -965,7 +965,7 @@ class ReplicaSettings(Shape, frozen=True, kw_only=True):
 
     aliases: tuple[str, ...]
     policy_sha256: str
-    """Of the policy without the white space between tokens, and without both regions' names in ARNs."""
+    """The key policy's hash. It ignores white space between tokens, and both regions' names in ARNs."""
     materials: int
     current_material_id: str | None = None
 
