@@ -38,6 +38,8 @@ DOUBT_EVERY_S: Final = 3_600.0
 """The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
 CHECK_EVERY_S: Final = 300.0
 REREAD_S: Final = 10.0
+LEASE_WAIT_S: Final = 3.0
+"""The time for which a follower's requested check waits for a lease. `doctor` names a node that has none."""
 PRUNE_EVERY_S: Final = 3_600.0
 STAND_IN_S: Final = 60.0
 """The time for which a snapshot is overdue before a node other than the leader takes it."""
@@ -100,6 +102,7 @@ class Archiver:
         self._checked_snapshot = ""  # The id of the chain's snapshot at that time.
         self._check_at = -inf
         self._checked: trio.Event | None = None  # For the callers of `check_now` that wait for the next step.
+        self._requested_at = -inf
         self._rereads = False  # Whether the next check is a requested one.
         self._prune_at = -inf
         self._snapshot_at = -inf  # The earliest time for the next attempt.
@@ -126,14 +129,14 @@ class Archiver:
     async def check_now(self) -> None:
         """Compares the store with the chain, and returns once `condition` has the result. The caller sets a deadline.
 
-        A follower that doesn't serve checks nothing, because its chain may be outdated. The leader first archives a
-        segment, because an idle region wouldn't notice a new permission or encryption. It also reads the snapshot
-        again, and then the segments until `REREAD_S` has passed.
+        A follower that gets no lease within `LEASE_WAIT_S` checks nothing, because its chain may be outdated. The
+        leader first archives a segment, because an idle region wouldn't notice a new permission or encryption. It also
+        reads the snapshot again, and then the segments until `REREAD_S` has passed.
         """
         if self.destination.is_leader:
             await self._segments.flush()
         if self._checked is None:
-            self._checked = trio.Event()
+            self._checked, self._requested_at = trio.Event(), trio.current_time()
         self._watcher.ring()
         await self._checked.wait()
 
@@ -159,8 +162,8 @@ class Archiver:
     async def _step_and_notify(self) -> float:
         """Only a step that begins after a call of `check_now` ends that call's wait."""
         may_serve = self._consensus.may_serve()
-        if not may_serve and self.destination.is_leader:
-            # A busy leader's lease lapses for moments. If that ended the wait, `doctor` would pass an unread archive.
+        if not may_serve and (self.destination.is_leader or trio.current_time() < self._requested_at + LEASE_WAIT_S):
+            # A busy node's lease lapses for moments. If that ended the wait, `doctor` would pass an unread archive.
             return RETRY_S / 5
         checked, self._checked = self._checked, None
         if checked is not None:

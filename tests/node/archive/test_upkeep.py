@@ -304,3 +304,22 @@ def test_a_requested_check_outlasts_a_lapse_of_the_leaders_lease(slip, monkeypat
             expect_error(scene, "begins again")
 
     play(body, shape=ALONE)
+
+
+def test_a_followers_requested_check_outlasts_a_lapse_of_its_lease(monkeypatch):
+    monkeypatch.setattr(archiver, "CHECK_EVERY_S", 300)
+
+    async def body(scene):
+        await scene.caught_up()
+        node = next(one for one in scene.region.nodes.values() if one is not scene.region.leader()).running
+        await node.archiver.check_now()
+        assert node.archiver.condition().failure is None
+        scene.store.outage = Outage.REFUSES
+        consensus, renewed_at = node.member.consensus, trio.current_time() + 0.3
+        may_serve = consensus.may_serve
+        monkeypatch.setattr(consensus, "may_serve", lambda: may_serve() and trio.current_time() >= renewed_at)
+        await node.archiver.check_now()
+        assert node.archiver.condition().failure is not None
+        scene.store.outage = None
+
+    play(body)
