@@ -66,9 +66,9 @@ class Site(Machines):
         for file in (self.endpoints, self.endpoints.with_suffix(".ca.pem")):
             file.unlink()
 
-    def follow(self, heading, number=0, *, status=0):
+    def follow(self, heading, number=0, *, status=0, trail="trail"):
         variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "KEYCLUSTER_ENDPOINTS": str(self.endpoints)}
-        variables |= {"EAST_TRAIL": str(self.folder / "trail"), "WEST_TRAIL": "trail", "SINCE": "1h"}
+        variables |= {"EAST_TRAIL": str(self.folder / "trail"), "WEST_TRAIL": trail, "SINCE": "1h"}
         script, west = BLOCKS[heading][number], self.folder.with_name("west")
         shutil.copy(west / "region.json", west / "west.json")
         done = subprocess.run(
@@ -255,3 +255,11 @@ def test_policies_differ_by_their_content_and_not_by_their_layout(sites):
             policy = json.dumps({"Version": "2012-10-17", "Statement": statements}, indent=indent)
             site.call("put_key_policy", key_id=key, policy=policy)
         assert f"{count} difference" in east.follow("After a power cut", status=1)
+
+
+def test_a_copy_of_the_trail_proves_nothing_about_the_latest_revocations(sites):
+    east, west, key, _ = sites
+    west.call("deliver_audit_records")
+    shutil.copytree(west.folder / "trail", west.folder / "copy")
+    west.call("disable_key", key_id=key)
+    assert "not checked: the latest revocations" in east.follow("After a power cut", status=1, trail="copy")

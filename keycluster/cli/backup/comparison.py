@@ -1,9 +1,10 @@
 """Compares a returning region with the one that has served its applications meanwhile."""
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Final
 
 import anyio
@@ -14,6 +15,7 @@ from keycluster.cli.backup.replay_report import target_of
 from keycluster.cli.common.connection import client_for, endpoints_file, other_regions, read_region, run_calls
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.trail_files import open_sources, readings
+from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.declaration import Effect
 from keycluster.cluster.schema.operations import AUDITED_WRITES
 from keycluster.cluster.wire import admin
@@ -59,6 +61,7 @@ def compare(options: argparse.Namespace, output: Output) -> int:
             unchecked.extend(f"the revocations whose records node {node} hasn't delivered" for node in late)
             return sides
 
+    earlier_files = _recent_files(options.trail) if options.trail else set()
     here, there = run_calls(read_both)
     differences = [dict(zip(DIFFERENCES, row, strict=True)) for row in _differences(here, there)]
     since, revocations = options.since, []
@@ -69,9 +72,8 @@ def compare(options: argparse.Namespace, output: Output) -> int:
             f"revocations of access keys, grants and IAM policies: give --{'since' if options.trail else 'trail'}"
         )
     else:
-        revocations = [
-            dict(zip(REVOCATIONS, row, strict=True)) for row in _revocations(there, since, options, unchecked)
-        ]
+        rows = _revocations(there, since, options.trail, earlier_files, unchecked)
+        revocations = [dict(zip(REVOCATIONS, row, strict=True)) for row in rows]
     if differences and not output.json:
         output.table(
             ("KEY", "ACCOUNT", "DIFFERS IN", here.name, there.name),
@@ -150,18 +152,26 @@ def _aspects(key: admin.RelatedKeyEntry | None) -> dict[str, str]:
     }
 
 
+def _recent_files(trail: Sequence[Path | Bucket]) -> set[str]:
+    with open_sources(trail) as sources:
+        return {
+            one.name for one in list_files(sources, period=Period(datetime.now(UTC) - timedelta(days=1), ALWAYS.end))
+        }
+
+
 def _revocations(
-    side: _Side, since: datetime, options: argparse.Namespace, unchecked: list[str]
+    side: _Side, since: datetime, trail: Sequence[Path | Bucket], earlier_files: set[str], unchecked: list[str]
 ) -> Iterator[tuple[str, ...]]:
     """Yields the region's writes that may take access away. Unsigned records count too: they are only shown."""
     keys = load_public_keys([] if side.restore.public_key is None else [to_pem(side.restore.public_key)])
-    with open_sources(options.trail) as sources:
+    with open_sources(trail) as sources:
         files = [one for one in list_files(sources, period=Period(since, ALWAYS.end)) if f"/{side.name}/" in one.name]
         coverage = check_coverage(sources, region=side.name, keys=keys, since=since, until=side.time)
         with readings(len(files)) as reading:
             writes = {one.event.event_id: one for one in read_writes(files, coverage, since=since, reporter=reading)}
     # This command's own requests were just delivered, so their absence shows another trail or an old copy.
-    if not any((time_of(one.name) or since) >= side.time.replace(second=0, microsecond=0) for one in files):
+    minute = side.time.replace(second=0, microsecond=0)
+    if not any(one.name not in earlier_files and (time_of(one.name) or since) >= minute for one in files):
         unchecked.append(f"the latest revocations, because this trail doesn't get the records of {side.name}")
     unchecked += map(str, coverage.findings)
     unchecked += (f"{place}: {why}" for place, why in reading.unreadable.items())
