@@ -65,7 +65,7 @@ groups:
 
       # The region isn't set up for production.
       - alert: KeyclusterAzCritical
-        expr: 2 * max by (job, az) (keycluster_az_voters) >= on (job) group_left sum by (job) (max by (job, az) (keycluster_az_voters))
+        expr: 2 * max by (job, az) (keycluster_az_voters) >= on (job) group_left sum by (job) (max by (job, az) (keycluster_az_voters)) unless on (job) keycluster_standby_nodes > 0
         for: 1h
         labels: {severity: warning}
         annotations: {check: zones, summary: "{{ $labels.job }} would stop if AZ {{ $labels.az }} were lost"}

@@ -206,6 +206,11 @@ METRICS: Final = (
         lambda seen: {(az,): count for az, count in seen.voters_by_az.items()},
     ),
     _one(
+        "standby_nodes",
+        "The region's permanent learners in availability zones without a voter",
+        lambda seen: seen.standby_nodes,
+    ),
+    _one(
         "peers_connected",
         "Other members that this node is connected to",
         lambda seen: len(seen.member.peers.connected()),

@@ -9,7 +9,7 @@ from keycluster.cluster.cluster_time import ClockVerdict
 from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.schema.region.clock import load_clock
-from keycluster.cluster.schema.region.members import load_members
+from keycluster.cluster.schema.region.members import MemberRole, MemberState, load_members
 from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus, NodeCondition, RegionLink
@@ -163,6 +163,15 @@ class MetricsSnapshot:
     def voters_by_az(self) -> Counter[str]:
         voters = self.core.membership.voters
         return Counter(member.az for member in load_members(self.member.consensus.view) if member.node in voters)
+
+    @property
+    def standby_nodes(self) -> int:
+        """The number of permanent learners in AZs that have no voter."""
+        voters = self.voters_by_az
+        return sum(
+            member.state is MemberState.ACTIVE and member.wanted is MemberRole.LEARNER and member.az not in voters
+            for member in load_members(self.member.consensus.view)
+        )
 
     @property
     def warning_subjects(self) -> list[str]:

@@ -10,6 +10,7 @@ from string import Template
 
 import pytest
 
+from keycluster.cli import main as cli_main
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.support.region.standby_sites import ROUND_TRIP_S, StandbySites, applications
 from tests.support.site.page import PAGES, blocks
@@ -60,6 +61,13 @@ def test_a_switchover_and_its_way_back_fail_no_call(tmp_path):
             assert "voters: a1, a2, a3\nlearners: b1, b2, b3" in follow(sites, "Switch back")
             running.all_work()
     assert not running.failures
+
+
+def test_a_learner_beside_the_voters_is_no_standby(tmp_path, capsys):
+    with StandbySites(tmp_path, ("a1", "a-new")) as sites:
+        sites.found("a1", "a-new")
+        assert cli_main.main(["region", "check-standby", "a-new", "--endpoints", str(sites.endpoints)]) == 1
+        assert "its AZ site-a has a voter" in capsys.readouterr().out
 
 
 def test_latency_of_writes_with_and_without_the_standby(tmp_path):

@@ -47,6 +47,8 @@ CASES = [
     ({"voter_locked_out": (1, 0, 0), 'members{role="voter"}': 5}, "KeyclusterCannotRestart"),  # Two are down.
     ({"voter_locked_out": (1, 0, 0), "voter": (1, 1, 0), 'members{role="voter"}': 3}, "KeyclusterCannotRestart"),
     ({'az_voters{az="a"}': 1}, "KeyclusterAzCritical"),
+    ({'az_voters{az="a"}': 3, "standby_nodes": 0}, "KeyclusterAzCritical"),
+    ({'az_voters{az="a"}': 3, "standby_nodes": 1}, None),
     ({'az_voters{az="a"}': 2, 'az_voters{az="b"}': 1, 'az_voters{az="c"}': 1}, "KeyclusterAzCritical"),
     ({'az_voters{az="a"}': 2, 'az_voters{az="b"}': 2, 'az_voters{az="c"}': 1}, None),
     ({"key_files_on_data_disk": (0, 1, 0), "audit_on_machine": 0}, "KeyclusterKeyFileOnDataDisk"),
