@@ -18,6 +18,7 @@ import trio
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import NodeCondition, NodeWarning, RequestServerStatus
@@ -312,6 +313,7 @@ class Node:
         if inspection is not None and inspection.config_error is not None:
             warnings["config"] = f"this node wouldn't start again, or wouldn't work: {inspection.config_error}"
         offset_ns, unsigned = self.member.replica.clock_offset_ns(self._clock.now()), self.duties.unsigned_since()
+        region = load_region(self.member.consensus.view)
         return NodeCondition(
             warnings=tuple(NodeWarning(about=about, text=text) for about, text in warnings.items()),
             peers_connected=tuple(self.member.peers.connected()),
@@ -321,6 +323,7 @@ class Node:
             audit_unsigned_since=unsigned / SECOND if unsigned else None,
             stores_verified=self.member.upkeep.verified_at / SECOND,
             release=self._release,
+            awaits_confirmation=region is not None and bool(region.held_before),
             inspection=inspection,
             is_testing=test is not None and test.is_testing,
         )

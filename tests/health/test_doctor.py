@@ -410,7 +410,11 @@ async def test_state(tmp_path):
         await region.all_serve()
         patient = Patient(region, tmp_path, NEW_KEY)
         await patient.finds("state", "keycluster region confirm-restore")
+        await patient.run("status")
+        assert "not ready for applications" in patient.output.splitlines()[0]
         await patient.run("region confirm-restore")
+        await patient.run("status")
+        assert "not ready" not in patient.output
         await patient.finds("state", "keycluster region confirm-time")
         await patient.run("region confirm-time")
         await patient.passes("state")

@@ -61,9 +61,10 @@ class RegionView(RegionReports):
             responds = any(answer.responds for answer in self.answers.values())
             return f"{name}: no node {'can give its status' if responds else 'responds'}: {troubles}"
         if self.writes:
-            return "; ".join(
-                (f"{name} serves", f"{newest.leader} leads", *[*self._warnings_about("room").values()][:1])
-            )
+            parts = [f"{name} serves", f"{newest.leader} leads", *[*self._warnings_about("room").values()][:1]]
+            if newest.condition is not None and newest.condition.awaits_confirmation:
+                parts.append("it is not ready for applications until `keycluster region confirm-restore`")
+            return "; ".join(parts)
         voters = [node for node, member in self.members.items() if member.role == "voter"]
         there = sum(self.answers[node].status is not None for node in voters if node in self.answers)
         majority = (
