@@ -604,6 +604,26 @@ TAKE_BACK: Final = Feature(
     summary="An operator can take back a lost key from a backup or the archive.",
     details="tag 175 (`cluster/schema/keys/take_back.py`)",
 )
+CUSTODY: Final = Feature(
+    since=5,
+    summary="The region records changes to the custody of its keys, can require a quorum's approval for them, and has "
+    "the scope `daily` for operators who make none.",
+    details="tags 75 to 77 and tables 62 to 64 (`cluster/schema/region/custody.py`); the last field of RestoreRegion. "
+    "The texts in `cluster/state_machine/custody/descriptions.py` are stored and signed",
+    fix="the record of custody changes",
+)
+JOIN_TOKEN_ISSUERS: Final = Feature(
+    since=5,
+    summary="An unused join token ends with the access key that issued it, and with a recovery of the region.",
+    details="that access key's id, as the last field of a token's row",
+    fix="the end of join tokens with the access key that issued them",
+)
+RECOVERY_KEY_HISTORY: Final = Feature(
+    since=5,
+    summary="An earlier recovery key can be set again only with its own authentication key.",
+    details="table 49, and the last two fields of SetRecoveryKey",
+    fix="rejection of a recovery key that only has the name of an earlier one",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

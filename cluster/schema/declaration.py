@@ -95,6 +95,8 @@ class CommandDeclaration:
     """Recovers each of `Operation.recorded` from the command, for a node that doesn't have the request."""
     details: Callable[[Any], dict[str, Any]]
     """Returns the effects that the audit record shows in addition to the request and the response."""
+    custody: bool
+    """Whether it affects custody, as `Operation.custody` defines that."""
 
 
 class Declaration(NamedTuple):
@@ -149,7 +151,9 @@ def write(
         recorded=tuple(recorded),
         resources=resources,
     )
-    command = CommandDeclaration(body, operation, sent_by, grows, cost, operation.name, recorded, details)
+    command = CommandDeclaration(
+        body, operation, sent_by, grows, cost, operation.name, recorded, details, operation.custody
+    )
     return Declaration(operation.name, operation, command, restore)
 
 
@@ -158,18 +162,19 @@ def audited_internal(
     *,
     grows: bool,
     cost: Callable[[B], Footprint],
+    custody: bool,
     event: str,
     details: Callable[[B], dict[str, Any]],
     restore: AfterRestore,
 ) -> Declaration:
     """Declares a command that only a node may send, and that gets an audit record."""
-    command = CommandDeclaration(body, None, SentBy.REGION, grows, cost, event, {}, details)
+    command = CommandDeclaration(body, None, SentBy.REGION, grows, cost, event, {}, details, custody)
     return Declaration(event, None, command, restore)
 
 
 def unaudited_internal(body: type[B], *, grows: bool, cost: Callable[[B], Footprint]) -> Declaration:
     """Declares a command that only a node may send, and that neither the audit trail nor a replay needs."""
-    command = CommandDeclaration(body, None, SentBy.REGION, grows, cost, "", {}, no_details)
+    command = CommandDeclaration(body, None, SentBy.REGION, grows, cost, "", {}, no_details, custody=False)
     return Declaration(body.__name__, None, command, None)
 
 

@@ -48,6 +48,8 @@ class Scope(StrEnum):
 
     READ = "read"
     BACKUP = "backup"
+    DAILY = "daily"
+    """Everyday work and revocations: every operator operation that doesn't affect custody."""
     ALL = "all"
 
 
@@ -88,6 +90,9 @@ class Operation:
     """The fields of an operator's response that its audit record shows. Others may be secret, such as a join token."""
     scopes: tuple[Scope, ...] = ()
     """The scopes other than `all` that allow it. `apply` checks a write's, so those change only with a version."""
+    custody: bool = False
+    """Whether it affects custody: it can lead to getting, using or destroying another account's keys, or to weakening
+    backups (docs/internals/decisions/custody.md). `apply` reads this, so it changes only with a version."""
 
     @property
     def is_aws(self) -> bool:
@@ -145,7 +150,10 @@ def native_operation(
     return replace(operation, clearances=clearances, hides_its_time=hides_its_time, scopes=scopes)
 
 
-def operator_operation(name: str, summary: str, *, scopes: tuple[Scope, ...], shown: tuple[str, ...]) -> Operation:
-    """Describes an operation that needs an operator's access key."""
+def operator_operation(
+    name: str, summary: str, *, custody: bool, scopes: tuple[Scope, ...], shown: tuple[str, ...]
+) -> Operation:
+    """Describes an operation that needs an operator's access key. The scope `daily` has all without `custody`."""
+    scopes = scopes if custody else (*scopes, Scope.DAILY)
     operation = native_operation(name, summary, action=f"keycluster:{name}", scopes=scopes)
-    return replace(operation, plane=Plane.OPERATOR, shown=shown)
+    return replace(operation, plane=Plane.OPERATOR, shown=shown, custody=custody)

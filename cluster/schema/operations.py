@@ -129,6 +129,8 @@ COMMANDS: Final = {one.command.body: one.command for one in DECLARATIONS if one.
 """Every command, by the type of its body."""
 AUDITED_WRITES: Final = {one.name: one.restore for one in DECLARATIONS if one.restore is not None}
 """The treatment after a restore of every write that the audit trail can contain, by its name there."""
+CUSTODY_EVENTS: Final = frozenset(one.event for one in COMMANDS.values() if one.custody)
+"""The audit trail's names for the writes that affect custody."""
 
 require(len({one.name for one in DECLARATIONS}) == len(DECLARATIONS), "an operation or command is declared twice")
 for _body in Body.__subclasses__():

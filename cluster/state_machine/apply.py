@@ -35,6 +35,7 @@ from keycluster.cluster.raft.messages import (
 from keycluster.cluster.schema.commands import STAMP_BYTES, Command, CommandMalformed, Outcome, decode_payload
 from keycluster.cluster.schema.declaration import SentBy
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateWriter
 from keycluster.cluster.schema.region.clock import ClockRecord
@@ -164,12 +165,14 @@ def _judge(committed: _Committed, access_key: AccessKeyRecord | None) -> Outcome
     `access_key` is None if the caller presented an identity token.
     """
     body = committed.command.body
+    declared = COMMANDS[type(body)]
+    sent_by, name = declared.sent_by, type(body).__name__
     try:
         if access_key is not None and access_key.scope:
-            check_scope(access_key.scope, type(body).__name__)
-        sent_by = COMMANDS[type(body)].sent_by
-        if access_key is not None and sent_by is not SentBy.ACCOUNT:
-            authorise_operator(access_key, f"keycluster:{type(body).__name__}")
+            # Scopes name operations. Older versions' stored errors name the command, such as BeginRemoveMember.
+            check_scope(access_key.scope, declared.event if access_key.scope == Scope.DAILY else name)
+        elif access_key is not None and sent_by is not SentBy.ACCOUNT:
+            authorise_operator(access_key, f"keycluster:{name}")
         if sent_by not in ((SentBy.TOKEN,) if access_key is None else (SentBy.ACCOUNT, SentBy.OPERATOR)):
             raise AccessDeniedException("Only the region itself does that")
         return _run(_transition(committed, access_key), committed)

@@ -371,7 +371,7 @@ class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
 
     account: AccountText
     """The account whose audit trail records the key's calls. The key has no permissions in it."""
-    scope: Annotated[str, OneOf("read", "backup")]
+    scope: Annotated[str, OneOf("read", "backup", "daily")]
 
 
 class CreateScopedAccessKeyResponse(CreateAccessKeyResponse, frozen=True, kw_only=True):
@@ -403,7 +403,7 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     """False once the key was deactivated, after which no node accepts it."""
     created: UnixSeconds
     scope: str | None = None
-    """`read`, `backup` or `all` for an operator's key. Absent from nodes of releases before 0.3.0."""
+    """`read`, `backup`, `daily` or `all` for an operator's key. Absent from nodes of releases before 0.3.0."""
 
 
 class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):

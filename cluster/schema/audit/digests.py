@@ -128,6 +128,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ListAuditHeads",
             "Lists each account's newest audit digest, for an external witness (paginated).",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),

@@ -84,6 +84,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DeliverAuditRecords",
             "Delivers one node's audit spool now. `client.at(node)` selects the node.",
+            custody=False,
             scopes=(),
             shown=(),
         ),

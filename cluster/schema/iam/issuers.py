@@ -243,6 +243,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "RegisterIssuer",
             "Registers an issuer whose identity tokens may assume roles, or replaces its keys.",
+            custody=True,
             scopes=(),
             shown=(),
         ),
@@ -259,6 +260,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DeregisterIssuer",
             "Removes an issuer of identity tokens, and revokes its tokens' sessions.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -274,6 +276,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ListIssuers",
             "Lists the issuers of identity tokens, with their keys' fingerprints (paginated).",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),
@@ -286,6 +289,7 @@ DECLARATIONS: Final = (
         UpdateIssuerKeys,
         grows=False,
         cost=size_only,
+        custody=False,
         event="UpdateIssuerKeys",
         details=_fetched_keys_details,
         restore=AfterRestore(Effect.REVOKES, has_steps=False),

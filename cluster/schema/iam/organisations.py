@@ -60,6 +60,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "AddAccountToOrganisation",
             "Adds an account to an organisation, for `aws:PrincipalOrgID`.",
+            custody=True,
             scopes=(),
             shown=(),
         ),
@@ -78,7 +79,11 @@ DECLARATIONS: Final = (
     write(
         RemoveAccountFromOrganisation,
         operator_operation(
-            "RemoveAccountFromOrganisation", "Removes an account from its organisation.", scopes=(), shown=()
+            "RemoveAccountFromOrganisation",
+            "Removes an account from its organisation.",
+            custody=True,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -92,6 +97,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ListOrganisationAccounts",
             "Lists the accounts that are in organisations (paginated).",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),

@@ -200,6 +200,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "RegisterService",
             "Registers a service, to which accounts can then grant access.",
+            custody=True,
             scopes=(),
             shown=("Name", "Account"),
         ),
@@ -212,7 +213,9 @@ DECLARATIONS: Final = (
         restore=AfterRestore(Effect.GRANTS, has_steps=False),
     ),
     read(
-        operator_operation("ListServices", "Lists the region's services (paginated).", scopes=(Scope.READ,), shown=()),
+        operator_operation(
+            "ListServices", "Lists the region's services (paginated).", custody=False, scopes=(Scope.READ,), shown=()
+        ),
         recorded=("limit", "marker"),
         resources=(),
     ),

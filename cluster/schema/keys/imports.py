@@ -183,6 +183,7 @@ DECLARATIONS: Final = (
         DeleteExpiredKeyMaterial,
         grows=False,
         cost=size_only,
+        custody=False,
         event="DeleteExpiredKeyMaterial",
         details=_expired_material_details,
         restore=AfterRestore(Effect.REVOKES, has_steps=True),

@@ -207,6 +207,7 @@ DECLARATIONS: Final = (
         CompleteKeyDeletion,
         grows=False,
         cost=size_only,
+        custody=False,
         event="DeleteKey",
         details=no_details,
         restore=AfterRestore(Effect.REVOKES, has_steps=True),

@@ -111,6 +111,7 @@ DECLARATIONS: Final = (
         RotateKeyAutomatically,
         grows=False,
         cost=size_only,
+        custody=False,
         event="RotateKey",
         details=no_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False, advice=_ROTATE_AGAIN),

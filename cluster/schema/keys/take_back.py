@@ -45,6 +45,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "FindKeys",
             "Returns those of the named keys that exist in any account, with the ids of their materials.",
+            custody=False,
             scopes=(Scope.READ, Scope.BACKUP),
             shown=(),
         ),
@@ -56,6 +57,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "TakeBackKey",
             "Adds a lost key, disabled, or lost material that only decrypts. `keycluster key take-back` calls it.",
+            custody=True,
             scopes=(),
             shown=("IsNew", "KeyMaterialIds"),
         ),

@@ -233,6 +233,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "OfferRegionLink",
             "Creates this region's side of a link, and returns the offer for the other region.",
+            custody=True,
             scopes=(),
             shown=("Fingerprint",),
         ),
@@ -249,6 +250,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "AcceptRegionLink",
             "Accepts another region's offer of a link, if it has the given fingerprint.",
+            custody=True,
             scopes=(),
             shown=(),
         ),
@@ -269,7 +271,11 @@ DECLARATIONS: Final = (
     write(
         UpdateRegionLink,
         operator_operation(
-            "UpdateRegionLink", "Changes a link's accounts, or the addresses of the other region.", scopes=(), shown=()
+            "UpdateRegionLink",
+            "Changes a link's accounts, or the addresses of the other region.",
+            custody=True,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -289,6 +295,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "RemoveRegionLink",
             "Removes a link and destroys its keys. The other region keeps its replicas.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -303,7 +310,11 @@ DECLARATIONS: Final = (
     write(
         ConfirmRegionLink,
         operator_operation(
-            "ConfirmRegionLink", "Resumes a link that is held after a restore or recovery.", scopes=(), shown=()
+            "ConfirmRegionLink",
+            "Resumes a link that is held after a restore or recovery.",
+            custody=True,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -317,6 +328,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ListRegionLinks",
             "Lists the links to other regions, with their state and lag.",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),
@@ -327,6 +339,7 @@ DECLARATIONS: Final = (
         ActivateRegionLink,
         grows=False,
         cost=size_only,
+        custody=False,
         event="ActivateRegionLink",
         details=lambda body: {"PeerRegion": body.peer_region},
         restore=AfterRestore(Effect.NEITHER, has_steps=False),
@@ -335,6 +348,7 @@ DECLARATIONS: Final = (
         UpdateLinkedRegion,
         grows=False,
         cost=size_only,
+        custody=False,
         event="UpdateLinkedRegion",
         details=_linked_region_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False),

@@ -121,6 +121,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "PromoteReplica",
             "Makes a replica the primary of a multi-Region key whose primary's region is lost.",
+            custody=False,
             scopes=(),
             shown=("KeyId", "LostRegions", "UnlinkedRegions"),
         ),
@@ -141,6 +142,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DropReplica",
             "Removes a lost region from a multi-Region key, without that region's agreement.",
+            custody=False,
             scopes=(),
             shown=("KeyId", "DropId"),
         ),
@@ -157,6 +159,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ReadmitReplica",
             "Adds a dropped region that still has its replica to a multi-Region key again.",
+            custody=True,
             scopes=(),
             shown=("KeyId",),
         ),
@@ -177,6 +180,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "AcceptSingleCopy",
             "Ends the warning about a multi-Region key that has lost its last related key.",
+            custody=False,
             scopes=(),
             shown=("KeyId",),
         ),
@@ -192,6 +196,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ListRelatedKeys",
             "Lists the multi-Region keys that have a related key in a region (paginated).",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),

@@ -78,6 +78,7 @@ DECLARATIONS: Final = (
         ReceiveKeyReport,
         grows=False,
         cost=size_only,
+        custody=False,
         event="SynchronizeMultiRegionKey",
         details=no_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False),

@@ -53,6 +53,10 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
     access_key: NewAccessKey
     scope: str
 
+    @property
+    def values_since(self) -> int:
+        return features.CUSTODY.since if self.scope == Scope.DAILY else self.since
+
 
 def access_key_details(new: NewAccessKey) -> dict[str, Any]:
     return {"AccessKeyId": new.access_key_id, "Account": new.account}
@@ -64,6 +68,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "CreateAccessKey",
             "Creates an access key for an account. Its secret is shown only once.",
+            custody=True,
             scopes=(),
             shown=("AccessKeyId", "Account"),
         ),
@@ -79,7 +84,8 @@ DECLARATIONS: Final = (
         CreateScopedAccessKey,
         operator_operation(
             "CreateScopedAccessKey",
-            "Creates an operator's access key with the scope `read` or `backup`.",
+            "Creates an operator's access key with the scope `read`, `backup` or `daily`.",
+            custody=True,
             scopes=(),
             shown=("AccessKeyId", "Account", "Scope"),
         ),
@@ -96,6 +102,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DeactivateAccessKey",
             "Permanently deactivates an access key. On return, no node accepts it.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -111,6 +118,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ListAccessKeys",
             "Lists the region's access keys, without their secrets (paginated).",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),
@@ -121,6 +129,7 @@ DECLARATIONS: Final = (
         RecoverAccessKey,
         grows=False,
         cost=size_only,
+        custody=True,
         event="RecoverAccessKey",
         details=lambda body: access_key_details(body.access_key),
         restore=AfterRestore(Effect.GRANTS, has_steps=False),

@@ -168,6 +168,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ReleaseKeyMaterial",
             "Lets key material that waits for the archive be used, although a disaster would lose it.",
+            custody=True,
             scopes=(),
             shown=(),
         ),
@@ -182,7 +183,11 @@ DECLARATIONS: Final = (
     write(
         StopArchive,
         operator_operation(
-            "StopArchive", "Ends the archive, once no node has the `[archive]` setting any more.", scopes=(), shown=()
+            "StopArchive",
+            "Ends the archive, once no node has the `[archive]` setting any more.",
+            custody=True,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -195,7 +200,11 @@ DECLARATIONS: Final = (
     write(
         AcknowledgeFork,
         operator_operation(
-            "AcknowledgeFork", "Ends the warning about lost writes or a copy of the region.", scopes=(), shown=()
+            "AcknowledgeFork",
+            "Ends the warning about lost writes or a copy of the region.",
+            custody=False,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -209,6 +218,7 @@ DECLARATIONS: Final = (
         ConfigureArchive,
         grows=False,
         cost=size_only,
+        custody=False,
         event="ConfigureArchive",
         details=_configuration_details,
         restore=_NO_REPLAY,

@@ -100,6 +100,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "CreateBackup",
             "Creates an encrypted backup on one node. Download it with `read_backup`.",
+            custody=False,
             scopes=(Scope.BACKUP,),
             shown=("BackupId", "NodeId"),
         ),
@@ -110,6 +111,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ReadBackup",
             "Returns part of a backup. Call it on the node that created it, with `client.at(node)`.",
+            custody=False,
             scopes=(Scope.BACKUP,),
             shown=(),
         ),
@@ -121,6 +123,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "RecordBackup",
             "Records that a backup was stored and verified, for `status` and metrics.",
+            custody=False,
             scopes=(Scope.BACKUP,),
             shown=(),
         ),
@@ -141,7 +144,11 @@ DECLARATIONS: Final = (
     write(
         SetRecoveryKey,
         operator_operation(
-            "SetRecoveryKey", "Sets the recovery key, to which backups are encrypted.", scopes=(), shown=()
+            "SetRecoveryKey",
+            "Sets the recovery key, to which backups are encrypted.",
+            custody=True,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

@@ -113,6 +113,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DescribeTime",
             "Returns the region's clocks, and the keys and material that ConfirmTime would destroy.",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),
@@ -123,6 +124,7 @@ DECLARATIONS: Final = (
         CorrectTime,
         grows=False,
         cost=size_only,
+        custody=False,
         event="CorrectTime",
         details=lambda body: {"CorrectedTime": precise_time(body.time)},
         restore=AfterRestore(Effect.NEITHER, has_steps=False),
@@ -132,6 +134,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ConfirmTime",
             "Confirms that the region's time is right after a clock jump. Deletions resume.",
+            custody=True,
             scopes=(),
             shown=(),
         ),

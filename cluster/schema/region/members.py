@@ -210,7 +210,7 @@ DECLARATIONS: Final = (
             "ListNodes",
             "Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes.",
             action="keycluster:ListNodes",
-            scopes=(Scope.READ, Scope.BACKUP),
+            scopes=(Scope.READ, Scope.BACKUP, Scope.DAILY),
             clearances=0,
         ),
         recorded=(),
@@ -219,7 +219,11 @@ DECLARATIONS: Final = (
     write(
         IssueJoinToken,
         operator_operation(
-            "IssueJoinToken", "Issues a single-use token that lets one node join within an hour.", scopes=(), shown=()
+            "IssueJoinToken",
+            "Issues a single-use token that lets one node join within an hour.",
+            custody=True,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -231,7 +235,9 @@ DECLARATIONS: Final = (
     ),
     write(
         RevokeJoinToken,
-        operator_operation("RevokeJoinToken", "Revokes a join token that no node has used.", scopes=(), shown=()),
+        operator_operation(
+            "RevokeJoinToken", "Revokes a join token that no node has used.", custody=False, scopes=(), shown=()
+        ),
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,
@@ -243,7 +249,11 @@ DECLARATIONS: Final = (
     write(
         BeginRemoveMember,
         operator_operation(
-            "RemoveNode", "Starts removing a node. Poll `node_status` to see when it has left.", scopes=(), shown=()
+            "RemoveNode",
+            "Starts removing a node. Poll `node_status` to see when it has left.",
+            custody=False,
+            scopes=(),
+            shown=(),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -258,6 +268,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "SetVoters",
             "Starts making these members the voters, and all others learners. Poll `node_status` for their roles.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -273,6 +284,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "TransferLeadership",
             "Transfers leadership to the given voter, or to one that the leader chooses.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -283,6 +295,7 @@ DECLARATIONS: Final = (
         AdmitMember,
         grows=False,
         cost=size_only,
+        custody=True,
         event="AdmitNode",
         details=lambda body: member_details(body.member) | {"TokenId": body.token_id.hex()},
         restore=AfterRestore(Effect.GRANTS, has_steps=False),
@@ -293,6 +306,7 @@ DECLARATIONS: Final = (
         RecoverRegion,
         grows=False,
         cost=size_only,
+        custody=True,
         event="RecoverRegion",
         details=lambda body: {"NodeId": body.node},
         restore=AfterRestore(Effect.REVOKES, has_steps=False),

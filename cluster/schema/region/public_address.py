@@ -69,6 +69,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "SetPublicAddress",
             "Sets the URL at which clients reach the AWS API of all nodes. `list_nodes` returns it.",
+            custody=True,
             scopes=(),
             shown=(),
         ),
@@ -86,7 +87,9 @@ DECLARATIONS: Final = (
     ),
     write(
         DeletePublicAddress,
-        operator_operation("DeletePublicAddress", "Deletes the region's public address.", scopes=(), shown=()),
+        operator_operation(
+            "DeletePublicAddress", "Deletes the region's public address.", custody=False, scopes=(), shown=()
+        ),
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,

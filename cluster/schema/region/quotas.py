@@ -55,6 +55,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DescribeAccount",
             "Returns an account's usage of keys and bytes, and its quota.",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),
@@ -66,6 +67,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "SetAccountQuota",
             "Changes an account's quota of keys, aliases and bytes.",
+            custody=False,
             scopes=(),
             shown=("Account", "KeysMax", "AliasesMax", "BytesMax"),
         ),

@@ -65,6 +65,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DescribeRestore",
             "Returns the times of an unconfirmed restore and of its backup.",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),
@@ -76,6 +77,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ConfirmRestore",
             "Confirms a restore. Older access keys work again, and deletions resume a day later.",
+            custody=True,
             scopes=(),
             shown=(),
         ),
@@ -92,6 +94,7 @@ DECLARATIONS: Final = (
         NoteRollback,
         grows=False,
         cost=size_only,
+        custody=True,
         event="RestoreRegion",
         details=_rollback_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False),
@@ -100,6 +103,7 @@ DECLARATIONS: Final = (
         RestoreRegion,
         grows=False,
         cost=size_only,
+        custody=True,
         event="RestoreRegion",
         details=_restore_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False),

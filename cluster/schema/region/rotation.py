@@ -228,6 +228,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "RotateDomainKey",
             "Starts generating a new domain key and re-encrypting all secrets under it.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -243,6 +244,7 @@ DECLARATIONS: Final = (
         ActivateDomainKey,
         grows=False,
         cost=size_only,
+        custody=False,
         event="ActivateDomainKey",
         details=lambda body: {"Generation": body.generation},
         restore=AfterRestore(Effect.NEITHER, has_steps=False),
@@ -251,6 +253,7 @@ DECLARATIONS: Final = (
         RetireDomainKey,
         grows=False,
         cost=size_only,
+        custody=False,
         event="RetireDomainKey",
         details=lambda body: {"Generation": body.generation},
         restore=AfterRestore(Effect.REVOKES, has_steps=False),
@@ -260,6 +263,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "RenewAuthorities",
             "Starts extending the region's two CA certificates, or replacing their keys.",
+            custody=False,
             scopes=(),
             shown=(),
         ),
@@ -275,6 +279,7 @@ DECLARATIONS: Final = (
         ActivateAuthorities,
         grows=False,
         cost=size_only,
+        custody=False,
         event="ActivateAuthorities",
         details=lambda body: {"Authorities": [new.name for new in body.authorities]},
         restore=AfterRestore(Effect.NEITHER, has_steps=False),
@@ -283,6 +288,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "DescribeRotation",
             "Describes the region's domain keys and CAs, and any rotation in progress.",
+            custody=False,
             scopes=(Scope.READ,),
             shown=(),
         ),

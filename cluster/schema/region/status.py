@@ -10,6 +10,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "NodeStatus",
             "Returns one node's view of itself and the region. `client.at(node)` selects the node.",
+            custody=False,
             scopes=(Scope.READ, Scope.BACKUP),
             shown=(),
         ),

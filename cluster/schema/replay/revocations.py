@@ -116,6 +116,7 @@ DECLARATIONS: Final = (
         operator_operation(
             "ReplayRevocation",
             "Repeats a revocation in any account, until a restore is confirmed.",
+            custody=True,
             scopes=(),
             shown=("Changed", "Resource"),
         ),

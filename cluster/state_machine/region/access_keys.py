@@ -39,7 +39,7 @@ def create_access_key(transition: Transition, body: CreateAccessKey | RecoverAcc
 
 
 def create_scoped_access_key(transition: Transition, body: CreateScopedAccessKey) -> AccessKeyRecord:
-    check_field(body.scope in (Scope.READ, Scope.BACKUP) and not body.access_key.operator, "scope")
+    check_field(body.scope in (Scope.READ, Scope.BACKUP, Scope.DAILY) and not body.access_key.operator, "scope")
     scoped = replace(create_access_key(transition, CreateAccessKey(body.access_key)), scope=body.scope)
     store(transition.state, Table.ACCESS_KEYS, access_key_row(scoped.access_key_id), scoped)
     return scoped

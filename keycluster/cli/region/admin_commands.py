@@ -62,9 +62,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     create.add_argument("--operator", action="store_true", help="also allow the key to run operator commands")
     create.add_argument(
         "--scope",
-        choices=["read", "backup", "all"],
+        choices=["read", "backup", "daily", "all"],
         help="limit an operator key (implies --operator): read allows only status and lists, backup allows only "
-        "`keycluster backup create`, all is the default. A read or backup key can't use the account's KMS keys",
+        "`keycluster backup create`, daily allows everything that doesn't affect the custody of keys, and all is the "
+        "default. Only a key with the scope all can use the account's KMS keys",
     )
     add_file_options(create)
     region_command(access_key, "list", "list the region's access keys, without their secrets", _list_access_keys)
