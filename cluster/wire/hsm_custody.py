@@ -4,19 +4,12 @@ from typing import Annotated, ClassVar, Final
 
 from msgspec import Meta
 
+from keycluster.cluster.wire.approvals import OFFICERS_MAX, Approval, ApprovalRequest, Challenge, Nonce, Quorum
 from keycluster.cluster.wire.hsm import Done, HsmMessage, HsmRequest, HsmRole, Spread
 from keycluster.cluster.wire.hsm_facts import Fact
 
 RECORD_NAME: Final = b"cluster"
 """The name of the only `RECOVERY_KEY` record, and of the only `QUORUM` record."""
-OFFICERS_MAX: Final = 20
-OFFICER_NAME_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.@-]{0,39}\Z"
-APPROVAL_S_MIN, APPROVAL_S_DEFAULT, APPROVAL_S_MAX = 1, 1_800, 86_400
-CHALLENGES_MAX: Final = 32
-"""One command has a challenge for each member that it is sent to."""
-NONCE_BYTES: Final = 16
-
-Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 
 _OFFICER: Final = (HsmRole.OFFICER,)
 
@@ -79,26 +72,6 @@ class BackupPart(HsmMessage, frozen=True, gc=False):
 # Quorum approval
 
 
-class Approver(HsmMessage, frozen=True, gc=False):
-    """One officer of a quorum."""
-
-    name: Annotated[str, Meta(pattern=OFFICER_NAME_PATTERN)]
-    public_key: Annotated[bytes, Meta(max_length=256)]
-    """EC P-256 (SubjectPublicKeyInfo, DER)."""
-
-
-class Quorum(HsmMessage, frozen=True, gc=False):
-    """The content of the `QUORUM` record."""
-
-    threshold: Annotated[int, Meta(ge=0, le=OFFICERS_MAX)] = 0
-    """The number of officers who must approve a command. 0 turns quorum approval off."""
-    officers: Annotated[tuple[Approver, ...], Meta(max_length=OFFICERS_MAX)] = ()
-    valid_s: Annotated[int, Meta(ge=APPROVAL_S_MIN, le=APPROVAL_S_MAX)] = APPROVAL_S_DEFAULT
-    """The time from a challenge until it expires."""
-    has_unattended_backups: bool = False
-    """Whether a backup needs no approval. Replacing the recovery key always does."""
-
-
 class SetQuorum(HsmRequest, frozen=True, gc=False):
     """Replaces the quorum. Both the current and the new one must approve. The response is a `Spread`."""
 
@@ -116,34 +89,6 @@ class Custody(HsmMessage, frozen=True, gc=False):
 
     records: tuple[Fact, ...]
     """The member's records of the recovery key, the quorum and the last backup, if it has them."""
-
-
-class Challenge(HsmMessage, frozen=True, gc=False):
-    """A member's demand for approval of one request. The member remembers which request the nonce stands for."""
-
-    member: Annotated[str, Meta(max_length=64)]
-    nonce: Nonce
-    command: Annotated[str, Meta(max_length=8_192)]
-    """The member's description of the request, which the officers read and sign."""
-    expires_s: Annotated[int, Meta(ge=0, le=2**37)]
-    """In seconds since 1970. This is for display: the member uses its monotonic clock."""
-    quorums: Annotated[tuple[Quorum, ...], Meta(max_length=2)]
-    """The quorums that must approve."""
-
-
-class ApprovalRequest(HsmMessage, frozen=True, gc=False):
-    """The statement that officers sign: one command's challenges."""
-
-    cluster_id: Annotated[str, Meta(max_length=64)]
-    challenges: Annotated[tuple[Challenge, ...], Meta(min_length=1, max_length=CHALLENGES_MAX)]
-
-
-class Approval(HsmMessage, frozen=True, gc=False):
-    """One officer's signature of an `ApprovalRequest`."""
-
-    public_key: Annotated[bytes, Meta(max_length=256)]
-    request_digest: Annotated[bytes, Meta(max_length=32)]
-    signature: Annotated[bytes, Meta(max_length=80)]
 
 
 class RequestChallenge(HsmRequest, frozen=True, gc=False):

@@ -17,9 +17,10 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key, l
 from msgspec import Struct
 
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
-from keycluster.cluster.wire.hsm_custody import Quorum, RecoveryKeyFact
+from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import (
     OFFICER,
     CryptoUserFact,

@@ -13,6 +13,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.environment import ByteStream, Environment, ServeLimits, StreamHandler
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreError
@@ -25,7 +26,6 @@ from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget

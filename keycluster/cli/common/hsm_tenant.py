@@ -1,8 +1,6 @@
 """Runs the commands of the HSM cluster's administrator (the officer), after unlocking the tenant directory."""
 
 import argparse
-import codecs
-import getpass
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
@@ -10,21 +8,20 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 import trio
 
-from keycluster.cli.common.files import open_source
-from keycluster.cli.common.hsm_approvals import collect_approvals
+from keycluster.cli.common.approval_files import collect_approvals
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+from keycluster.cli.common.secret_input import read_secret_variants
+from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.environment import Disk, Environment, FolderInUse
 from keycluster.cluster.store.errors import StoreError
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
-from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, copy_journal, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
@@ -43,7 +40,7 @@ from keycluster.node.hsm.tenant import (
 )
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_link import LinkLost
-from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX, SealError, new_passphrase_seal
+from keycluster.node.seals.sealing import SealError, new_passphrase_seal
 from keycluster.node.system.environment import real_environment
 
 LOCK_NAME: Final = "officer.lock"
@@ -76,44 +73,6 @@ EARLIER_ATTEMPT_TEXT: Final = (
 )
 
 T = TypeVar("T")
-
-
-def read_secret(path: Path | None, question: str, *, confirm: bool = False) -> str:
-    """Reads a secret from the first line of a file, the terminal or standard input. Raises CommandFailed."""
-    return read_secret_variants(path, question, confirm=confirm)[0]
-
-
-def read_secret_variants(path: Path | None, question: str, *, confirm: bool = False) -> list[str]:
-    """Reads like `read_secret`, and adds the line as release 0.2.0 read it, with a BOM as part of the secret."""
-    if path is not None:
-        with open_source(path) as file:
-            return _first_line(file, str(path))
-    if sys.stdin is None:
-        raise CommandFailed(f"{question}: standard input is closed")
-    if not sys.stdin.isatty():
-        return _first_line(sys.stdin.buffer, "standard input")
-    try:
-        given = getpass.getpass(f"{question}: ")
-        if confirm and getpass.getpass("Once more: ") != given:
-            raise CommandFailed("the two entries don't match")
-    except EOFError:
-        raise CommandFailed(f"{question}: nothing was entered") from None
-    return [given]
-
-
-def _first_line(file: BinaryIO, place: str) -> list[str]:
-    line = whole = file.readline(2 * PASSPHRASE_BYTES_MAX + 8)
-    if len(line) % 2 and (line.startswith(codecs.BOM_UTF16_LE) or line[1:2] == b"\0"):
-        whole += b"\0"  # The second byte of the line feed.
-    try:
-        text = read_text(whole).partition("\n")[0] if line.strip() else ""
-    except ValueError as error:
-        raise CommandFailed(f"{place}: {error}") from None
-    if not text:
-        raise CommandFailed(f"{place} has no passphrase, password or PIN in its first line")
-    with suppress(UnicodeDecodeError):
-        return list(dict.fromkeys([text, line.decode().rstrip("\r\n")]))
-    return [text]
 
 
 def unlock_tenant(folder: Path, passphrases: Sequence[str], *, disk: Disk) -> Tenant:

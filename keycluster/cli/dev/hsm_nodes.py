@@ -17,8 +17,9 @@ import trio
 
 from keycluster.cli.common.endpoints_file import write_private
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files, new_password
-from keycluster.cli.common.hsm_tenant import EXPECTED, read_secret_variants, unlock_tenant
+from keycluster.cli.common.hsm_tenant import EXPECTED, unlock_tenant
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.secret_input import read_secret_variants
 from keycluster.cli.dev.processes import Processes
 from keycluster.cli.dev.settings import HOST, DevHsm, DevHsmCluster
 from keycluster.cluster.environment import Environment

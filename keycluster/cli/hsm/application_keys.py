@@ -18,8 +18,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import open_source, written
-from keycluster.cli.common.hsm_tenant import read_secret, report_change, warn
+from keycluster.cli.common.hsm_tenant import report_change, warn
 from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.common.text_files import read_bytes
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.credentials import CredentialsError, read_credentials

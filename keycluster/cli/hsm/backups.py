@@ -15,8 +15,6 @@ from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     PASSPHRASE_QUESTION,
     OfficerSession,
-    read_secret,
-    read_secret_variants,
     report_change,
     run_officer,
     unlock_tenant,
@@ -27,15 +25,16 @@ from keycluster.cli.common.hsm_tenant import (
 from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand_out, new_recovery_key
+from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.hsm.ceremony import member_config, token_pins
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
+from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
-from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.backup_format import (
     MAGIC,
     BackupFile,

@@ -6,8 +6,6 @@ from keycluster.cli.common.hsm_setup import new_password
 from keycluster.cli.common.hsm_tenant import (
     PASSPHRASE_QUESTION,
     REGIONS_TEXT,
-    read_secret,
-    read_secret_variants,
     report_change,
     run_officer,
     unlock_tenant,
@@ -16,6 +14,7 @@ from keycluster.cli.common.hsm_tenant import (
 from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.node.config import ConfigError

@@ -15,7 +15,6 @@ from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files, 
 from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     OfficerSession,
-    read_secret,
     report_outcome,
     unless_at,
     warn_of_missing,
@@ -23,6 +22,7 @@ from keycluster.cli.common.hsm_tenant import (
 )
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.hsm.application_keys import print_objects
 from keycluster.client.hsm.credentials import MemberAddress, encode_credentials
 from keycluster.cluster.environment import Environment, TlsIdentity

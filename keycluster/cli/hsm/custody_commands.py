@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.arguments import whole_number
+from keycluster.cli.common.quorum_options import add_officer_commands, add_quorum_options, offline_command
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
 from keycluster.cli.hsm.application_commands import AddOfficerCommand, Later
 
@@ -38,10 +39,6 @@ QUORUM_DESCRIPTION: Final = (
 SET_DESCRIPTION: Final = (
     "Turns quorum approval on, or replaces the officers. Both the current quorum and the new one must approve, and all "
     "members must be running."
-)
-APPROVE_DESCRIPTION: Final = (
-    "Shows a request that another command has written, and signs it with your key. It needs neither the tenant "
-    "directory nor a network."
 )
 
 
@@ -121,7 +118,7 @@ def _add_backup(
     create = officers(group, "create", "write a backup to a new file", later("backups", "create"))
     create.add_argument("out", type=Path, metavar="FILE", help="the file to write, which must not exist")
     officers(group, "status", "show the recovery key and the last backup", later("backups", "status"))
-    verify = _offline(group, "verify", "check and describe a backup", VERIFY_DESCRIPTION)
+    verify = offline_command(group, "verify", "check and describe a backup", VERIFY_DESCRIPTION)
     verify.add_argument("backup", type=Path, metavar="FILE", help="the backup")
     verify.add_argument("--decrypt", action="store_true", help="ask for shares (implied by --shares-file)")
     add_asking_options(verify)
@@ -131,49 +128,10 @@ def _add_backup(
 def _add_quorum(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
-    new_key = _offline(group, "new-key", "generate an officer's key", "")
-    new_key.add_argument(
-        "out", type=Path, metavar="FILE", help="write the private key here, and the public to FILE.pub"
-    )
-    _add_key_passphrase(new_key)
-    new_key.set_defaults(run=later("quorum", "new_key"))
+    add_officer_commands(group)
     run = later("quorum", "set_quorum")
     change = officers(group, "set", "set the officers and the threshold", run, description=SET_DESCRIPTION)
-    change.add_argument("--threshold", type=int, required=True, metavar="M", help="how many officers must approve")
-    change.add_argument(
-        "--officer",
-        action="append",
-        required=True,
-        metavar="NAME=FILE",
-        help="an officer's name and public key (repeatable)",
-    )
-    change.add_argument(
-        "--valid-for", type=int, metavar="SECONDS", help="the time that officers have to approve (default: 1800)"
-    )
+    add_quorum_options(change)
     change.add_argument("--unattended-backups", action="store_true", help="let `backup create` run without approval")
     officers(group, "off", "stop requiring approval", later("quorum", "turn_off"))
     officers(group, "show", "show the officers and the threshold", later("quorum", "show"))
-    approve = _offline(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION)
-    approve.add_argument("request", type=Path, metavar="REQUEST", help="the request's file")
-    approve.add_argument("--key-file", dest="key", type=Path, required=True, metavar="FILE", help="your private key")
-    _add_key_passphrase(approve)
-    approve.add_argument("--out", type=Path, metavar="FILE", help="the approval's file (default: beside the request)")
-    approve.add_argument("--yes", action="store_true", help="don't ask for confirmation")
-    approve.set_defaults(run=later("quorum", "approve"))
-
-
-def _offline(
-    group: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, help_text: str, description: str
-) -> argparse.ArgumentParser:
-    parser = group.add_parser(name, help=help_text, description=description or help_text)
-    parser.add_argument("--json", action="store_true", help="print JSON")
-    return parser
-
-
-def _add_key_passphrase(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--passphrase-file",
-        type=Path,
-        metavar="FILE",
-        help="read the key's passphrase from this file (default: prompt, or the first line of standard input)",
-    )

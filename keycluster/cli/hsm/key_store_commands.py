@@ -61,7 +61,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _password(options: argparse.Namespace) -> str:
-    from keycluster.cli.common.hsm_tenant import read_secret
+    from keycluster.cli.common.secret_input import read_secret
 
     return read_secret(options.password_file, "Password of kmsuser")
 

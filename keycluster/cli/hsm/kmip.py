@@ -20,7 +20,7 @@ from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.cluster.wire.hsm_facts import FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, RecordCertificate, RevokeCertificate
-from keycluster.node.hsm.custody.approvals import stored_quorum
+from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owner_of
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome, read_status

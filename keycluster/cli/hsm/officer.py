@@ -9,7 +9,6 @@ from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     REGIONS_TEXT,
     OfficerSession,
-    read_secret,
     report_change,
     report_outcome,
     unless_at,
@@ -18,6 +17,7 @@ from keycluster.cli.common.hsm_tenant import (
 )
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.hsm.kmip import check_may_restore, client_details, shut_out
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId

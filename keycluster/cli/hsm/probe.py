@@ -9,8 +9,8 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from keycluster.cli.common.hsm_tenant import read_secret
 from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.secret_input import read_secret
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm.token.pkcs11.messages import Open

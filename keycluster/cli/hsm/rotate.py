@@ -8,16 +8,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from keycluster.cli.common.hsm_tenant import EARLIER_ATTEMPT_TEXT, NOT_REACHED, OfficerSession, read_secret, warn
+from keycluster.cli.common.hsm_tenant import EARLIER_ATTEMPT_TEXT, NOT_REACHED, OfficerSession, warn
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import new_recovery_key
+from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.hsm.backups import backup_json, backup_lines, check_shares_place, new_backup_file, write_backup_file
 from keycluster.cli.hsm.custody_commands import RENEWAL_DAYS_DEFAULT
+from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_rotation import RotationState
-from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME

@@ -1,6 +1,6 @@
 """Backups, quorum approval and rotation of an HSM cluster (docs/hsm/).
 
-approvals.py        signs and verifies approvals
+quorum_record.py    reads the stored quorum
 descriptions.py     describes a request to the officers who approve it
 quorum.py           a member's gate for the officer's requests
 recovery_key.py     generates and opens the recovery key

@@ -24,7 +24,8 @@ from msgspec import Struct
 
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.schema.region.backups import recovery_key_id
-from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, RecoveryKeyFact
+from keycluster.cluster.wire.approvals import NONCE_BYTES
+from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key

@@ -5,15 +5,16 @@ from datetime import UTC, datetime
 
 from msgspec.structs import asdict
 
+from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser
-from keycluster.cluster.wire.hsm_custody import BeginBackup, Quorum, RecoveryKeyFact, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_custody import BeginBackup, RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
 from keycluster.cluster.wire.hsm_rotation import DIGEST_BYTES, BeginRotation, Rotation, SettleSetAsideKeys
-from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.custody.rotation import check_rotation
 from keycluster.node.hsm.facts import content_of

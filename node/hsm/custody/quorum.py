@@ -16,16 +16,15 @@ from typing import Final
 import msgspec
 import trio
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed, check_approval, check_quorum, shortfall
 from keycluster.cluster.environment import Clock, Entropy
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.approvals import NONCE_BYTES, Challenge, Quorum
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, HsmRole, ListKeys
 from keycluster.cluster.wire.hsm_applications import ListCryptoUsers, ListObjects
 from keycluster.cluster.wire.hsm_custody import (
-    NONCE_BYTES,
     BeginBackup,
-    Challenge,
     Challenges,
-    Quorum,
     ReadBackup,
     ReadCustody,
     RequestChallenge,
@@ -47,8 +46,8 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.cluster.wire.hsm_rotation import ContinueRotation, ReadRotation
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_approval, check_quorum, shortfall, stored_quorum
 from keycluster.node.hsm.custody.descriptions import describe
+from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.facts import content_of, supersedes
 from keycluster.node.hsm.state.certificates import ClientCertificate, Lookup
 from keycluster.node.hsm.state.replicated_state import ReplicatedState

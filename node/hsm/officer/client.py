@@ -8,18 +8,13 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.approvals import ApprovalRequest, Challenge, Quorum
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject
-from keycluster.cluster.wire.hsm_custody import (
-    ApprovalRequest,
-    Challenge,
-    Custody,
-    Quorum,
-    ReadCustody,
-    SubmitApprovals,
-)
+from keycluster.cluster.wire.hsm_custody import Custody, ReadCustody, SubmitApprovals
 from keycluster.cluster.wire.hsm_facts import FACT_VERSION_MAX, OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     FACTS_MAX,
@@ -33,7 +28,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadStatus,
 )
 from keycluster.cluster.wire.hsm_rotation import ReadRotation, RotationState
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, stored_quorum
+from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, supersedes
 from keycluster.node.hsm.officer.deletions import check_deletable
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge

@@ -18,6 +18,7 @@ from keycluster.cluster.environment import Disk
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire import hsm, hsm_applications, hsm_custody, hsm_officer, hsm_rotation
+from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.node.hsm.facts import content_of
@@ -107,9 +108,9 @@ def _key_id(record: Fact) -> str:
     return recovery_key_id(content_of(record, hsm_custody.RecoveryKeyFact).file_public_key)
 
 
-def quorums_in(entries: Sequence[JournalEntry]) -> list[hsm_custody.Quorum]:
+def quorums_in(entries: Sequence[JournalEntry]) -> list[Quorum]:
     subjects = (entry.subject for entry in entries if entry.event is Event.QUORUM_SET)
-    return [msgspec.json.decode(subject, type=hsm_custody.Quorum) for subject in subjects]
+    return [msgspec.json.decode(subject, type=Quorum) for subject in subjects]
 
 
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:

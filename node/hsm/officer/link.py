@@ -6,17 +6,11 @@ from dataclasses import dataclass
 import msgspec
 import trio
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed, quorums_of, shortfall
 from keycluster.cluster.environment import ByteStream
+from keycluster.cluster.wire.approvals import Approval, ApprovalRequest, Challenge
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
-from keycluster.cluster.wire.hsm_custody import (
-    Approval,
-    ApprovalRequest,
-    Challenge,
-    Challenges,
-    RequestChallenge,
-    SubmitApprovals,
-)
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, quorums_of, shortfall
+from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
 from keycluster.node.hsm_link import HsmLink, LinkLost, M
 
 

@@ -19,8 +19,9 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.environment import Environment
+from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRefusal
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import (
     CryptoUserFact,
     Fact,
@@ -33,8 +34,8 @@ from keycluster.cluster.wire.hsm_facts import (
 )
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX, Counted
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
+from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer import ceremony

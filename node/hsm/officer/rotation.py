@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 import trio
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed, fingerprint
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal
@@ -27,7 +28,6 @@ from keycluster.cluster.wire.hsm_rotation import (
     SettleSetAsideKeys,
 )
 from keycluster.node.hsm.ca_chain import certificate_digest, rotation_name
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, fingerprint
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,

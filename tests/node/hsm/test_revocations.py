@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from keycluster.client.hsm.client import HsmUnavailable
+from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, HsmRefusal, KeyMade, LogIn, MakeKey, Spread
 from keycluster.cluster.wire.hsm_applications import (
     Attributes,
@@ -20,13 +21,13 @@ from keycluster.cluster.wire.hsm_applications import (
     SetCryptoUser,
 )
 from keycluster.cluster.wire.hsm_attributes import Extra
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RelayAccessRecords, RevokeCertificate, SetPassword
 from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.applications.keys import ApplicationKeys
-from keycluster.node.hsm.custody.approvals import stored_quorum
+from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, ResultReason, RevocationReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure, text
 from keycluster.node.hsm.officer import Outcome

@@ -45,7 +45,7 @@ TENANT = "--tenant tenant --passphrase-file passphrase"
 def hsm(tmp_path, monkeypatch, capsys):
     """Runs `keycluster hsm …` in a thread, and returns all that was printed meanwhile."""
     monkeypatch.setattr("keycluster.cli.hsm.hsm_commands.hardened", lambda: None)
-    monkeypatch.setattr("keycluster.cli.common.hsm_approvals.POLL_S", 0.02)
+    monkeypatch.setattr("keycluster.cli.common.approval_files.POLL_S", 0.02)
     monkeypatch.chdir(tmp_path)
     write("passphrase", "a long passphrase\n")
 

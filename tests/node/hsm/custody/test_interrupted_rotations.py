@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 import trio
 
+from keycluster.cluster.wire.approvals import NONCE_BYTES, Challenge
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, Challenge, Challenges, RequestChallenge, SubmitApprovals
+from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
 from keycluster.cluster.wire.hsm_officer import ChangeMember
 from keycluster.cluster.wire.hsm_rotation import BeginRotation
 from keycluster.node.hsm.facts import RecordRefused

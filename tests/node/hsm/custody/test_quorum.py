@@ -4,16 +4,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed, check_quorum
+from keycluster.cluster.wire.approvals import ApprovalRequest, Approver, Quorum
 from keycluster.cluster.wire.hsm import DeleteKey, Done, HsmCode, HsmRefusal, HsmRole, Spread
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, EnableApplications, SetCryptoUser
-from keycluster.cluster.wire.hsm_custody import (
-    ApprovalRequest,
-    Approver,
-    BeginBackup,
-    Quorum,
-    SetQuorum,
-    SubmitApprovals,
-)
+from keycluster.cluster.wire.hsm_custody import BeginBackup, SetQuorum, SubmitApprovals
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -26,7 +21,6 @@ from keycluster.cluster.wire.hsm_officer import (
     WrapMaskingKey,
 )
 from keycluster.node.hsm.custody import quorum as gate
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_quorum
 from keycluster.node.hsm.facts import supersedes
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import client_of

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_unwrap_with_padding
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.wire.hsm import (
     Decrypt,
     DeleteKey,
@@ -45,7 +46,6 @@ from keycluster.cluster.wire.hsm_rotation import (
     Rotation,
     SettleSetAsideKeys,
 )
-from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import (
     KMIP_KEY,
     MEMBER_CERTIFICATE,

@@ -18,7 +18,7 @@ from keycluster.cluster.wire.hsm_officer import (
     RevokeCertificate,
     SetPassword,
 )
-from keycluster.node.hsm.custody.approvals import stored_quorum
+from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.backup_client import fetch_backup

@@ -11,7 +11,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from keycluster.cli.common.hsm_tenant import read_secret, read_secret_variants, unlock_tenant
+from keycluster.cli.common.hsm_tenant import unlock_tenant
+from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
 from keycluster.node.hsm.tenant import TenantMissing, new_tenant, write_tenant
 from keycluster.node.system.environment import real_environment

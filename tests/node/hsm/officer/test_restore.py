@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
+from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.wire.hsm import (
     Content,
     Decrypt,
@@ -23,7 +24,6 @@ from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RevokeCertificate, SetPassword
 from keycluster.node.hsm.custody import backup_format
-from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.custody.backup_format import BackupInvalid, open_backup, read_backup
 from keycluster.node.hsm.custody.recovery_key import last_backup_s
 from keycluster.node.hsm.kmip.spec import Operation

@@ -4,12 +4,13 @@ from functools import cache, partial
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from keycluster.cluster.crypto.approvals import public_der, sign_approval
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.approvals import Approver, Quorum
 from keycluster.cluster.wire.hsm import Spread
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Approver, Quorum, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
-from keycluster.node.hsm.custody.approvals import public_der, sign_approval
 from keycluster.node.hsm.custody.backup_format import open_backup, read_backup
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer

@@ -1,4 +1,4 @@
-"""Signs and verifies the officers' approvals of a command."""
+"""Signs and verifies the officers' approvals of a command, for a region or an HSM cluster."""
 
 import hashlib
 from collections.abc import Sequence
@@ -10,10 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Approval, ApprovalRequest, Quorum
-from keycluster.cluster.wire.hsm_facts import FactKind
-from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.state.certificates import Lookup
+from keycluster.cluster.wire.approvals import Approval, ApprovalRequest, Quorum
 
 SIGNED_LABEL: Final = b"keycluster/hsm/approval/1"
 FINGERPRINT_BYTES: Final = 16
@@ -34,6 +31,10 @@ def public_der(key: ec.EllipticCurvePublicKey) -> bytes:
 
 def request_digest(request: ApprovalRequest) -> bytes:
     return hashlib.sha256(msgspec.msgpack.encode(request)).digest()
+
+
+def request_id(request: ApprovalRequest) -> str:
+    return request_digest(request)[:6].hex()
 
 
 def sign_approval(request: ApprovalRequest, key: ec.EllipticCurvePrivateKey) -> Approval:
@@ -104,8 +105,3 @@ def _load(public_key: bytes) -> ec.EllipticCurvePublicKey:
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ApprovalFailed("an officer's key must be an EC P-256 key")
     return key
-
-
-def stored_quorum(lookup: Lookup) -> Quorum:
-    fact = lookup(FactKind.QUORUM, RECORD_NAME)
-    return Quorum() if fact is None else content_of(fact, Quorum)

@@ -1,4 +1,4 @@
-"""The files through which an HSM command asks officers for approval, and the wait for their signatures."""
+"""The files through which a command asks officers for approval, and the wait for their signatures."""
 
 import sys
 from base64 import b64decode, b64encode
@@ -7,21 +7,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
+import anyio
 import msgspec
-import trio
 
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file
 from keycluster.cli.common.output import CommandFailed, printable, when
 from keycluster.cli.common.text_files import read_text_file
-from keycluster.cluster.wire.hsm_custody import Approval, ApprovalRequest
-from keycluster.node.hsm.custody.approvals import (
-    ApprovalFailed,
-    check_approval,
-    quorums_of,
-    request_digest,
-    shortfall,
-)
+from keycluster.cluster.crypto.approvals import ApprovalFailed, check_approval, quorums_of, request_id, shortfall
+from keycluster.cluster.wire.approvals import Approval, ApprovalRequest
 
 POLL_S: Final = 0.2
 FILE_BYTES_MAX: Final = 1 << 20
@@ -30,10 +24,6 @@ APPROVAL_SUFFIX: Final = ".approval"
 _NOUNS: Final = {ApprovalRequest: "approval request", Approval: "approval"}
 
 F = TypeVar("F", ApprovalRequest, Approval)
-
-
-def request_id(request: ApprovalRequest) -> str:
-    return request_digest(request)[:6].hex()
 
 
 def expiry_of(request: ApprovalRequest) -> int:
@@ -67,10 +57,12 @@ def read_signed_file(path: Path, kind: type[F]) -> F:
         raise CommandFailed(f"{path} is truncated or damaged") from None
 
 
-async def collect_approvals(directory: Path | None, request: ApprovalRequest) -> Sequence[Approval]:
+async def collect_approvals(
+    directory: Path | None, request: ApprovalRequest, *, noun: str = "hsm"
+) -> Sequence[Approval]:
     """Writes the request to `directory`, and waits for enough approvals there.
 
-    Raises `ApprovalFailed`, CommandFailed or OSError.
+    `noun` begins the `quorum approve` command that it prints. Raises `ApprovalFailed`, CommandFailed or OSError.
     """
     quorums = quorums_of(request)
     if directory is None:
@@ -78,15 +70,15 @@ async def collect_approvals(directory: Path | None, request: ApprovalRequest) ->
     path = directory / f"{request_id(request)}{REQUEST_SUFFIX}"
     inbox = _Inbox(directory, request)
     try:
-        await trio.to_thread.run_sync(inbox.post, path)
+        await anyio.to_thread.run_sync(inbox.post, path)
         _tell(
             *request_lines(request),
             f"waiting for approval by {shortfall(quorums, ())}. Each runs:",
-            f"  keycluster hsm quorum approve {printable(str(path))} --key-file KEY",
+            f"  keycluster {noun} quorum approve {printable(str(path))} --key-file KEY",
         )
-        with trio.move_on_after(min(challenge.quorums[0].valid_s for challenge in request.challenges)):
-            while shortfall(quorums, await trio.to_thread.run_sync(inbox.read)):
-                await trio.sleep(POLL_S)
+        with anyio.move_on_after(min(challenge.quorums[0].valid_s for challenge in request.challenges)):
+            while shortfall(quorums, await anyio.to_thread.run_sync(inbox.read)):
+                await anyio.sleep(POLL_S)
             return inbox.approvals
         raise ApprovalFailed(f"the request has expired without approval by {shortfall(quorums, inbox.approvals)}")
     finally:
