@@ -19,6 +19,7 @@ effect: it raises `DeadlineExceeded`, with the last error response as its cause.
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     AlreadyExistsException,
+    ApprovalRequiredException,
     CloudHsmClusterInUseException,
     CloudHsmClusterInvalidConfigurationException,
     CloudHsmClusterNotActiveException,
@@ -129,6 +130,7 @@ class EnvelopeError(KeyClientError):
 __all__ = [
     "AccessDeniedException",
     "AlreadyExistsException",
+    "ApprovalRequiredException",
     "ClientClosed",
     "CloudHsmClusterInUseException",
     "CloudHsmClusterInvalidConfigurationException",

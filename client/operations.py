@@ -2,13 +2,13 @@
 """One method per operation, with boto3's method names and AWS's parameters in snake_case.
 
 Fields and limits are in cluster/wire/: operations.py (KMS), admin.py (region administration), hsm_clusters.py,
-nodes.py, trail.py, and access.py (policy simulation and role sessions).
+custody.py, nodes.py, trail.py, and access.py (policy simulation and role sessions).
 """
 
 from collections.abc import Sequence
 
 from keycluster.client.calls import Calls, binary, changing, listed, members, reading
-from keycluster.cluster.wire import access, admin, hsm_clusters, nodes, trail
+from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, trail
 from keycluster.cluster.wire import operations as wire
 
 _ENCRYPT = reading("Encrypt", wire.EncryptResponse)
@@ -115,6 +115,7 @@ _DELIVER_AUDIT_RECORDS = changing("DeliverAuditRecords", admin.DeliverAuditRecor
 _NODE_STATUS = reading("NodeStatus", admin.NodeStatusResponse)
 _LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
 _ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
+_LIST_JOIN_TOKENS = reading("ListJoinTokens", custody.ListJoinTokensResponse)
 _REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
 _REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
 _SET_VOTERS = changing("SetVoters", admin.SetVotersResponse)
@@ -123,6 +124,10 @@ _CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
 _CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
 _DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessKeyResponse)
 _LIST_ACCESS_KEYS = reading("ListAccessKeys", admin.ListAccessKeysResponse)
+_DESCRIBE_CUSTODY = reading("DescribeCustody", custody.DescribeCustodyResponse)
+_SET_QUORUM = changing("SetQuorum", custody.SetQuorumResponse)
+_GET_APPROVAL_REQUEST = reading("GetApprovalRequest", custody.GetApprovalRequestResponse)
+_SUBMIT_APPROVALS = changing("SubmitApprovals", custody.SubmitApprovalsResponse)
 _DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
 _SET_ACCOUNT_QUOTA = changing("SetAccountQuota", admin.SetAccountQuotaResponse)
 _DESCRIBE_TIME = reading("DescribeTime", admin.DescribeTimeResponse)
@@ -1437,11 +1442,18 @@ class Operations(Calls):
         return await self._call(_LIST_NODES, request, timeout)
 
     async def issue_join_token(
-        self, *, az: str, role: str, timeout: float | None = None
+        self, *, az: str, role: str, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.IssueJoinTokenResponse:
         """Issues a single-use token that lets one node join within an hour."""
-        request = admin.IssueJoinTokenRequest(az=az, role=role)
+        request = admin.IssueJoinTokenRequest(az=az, role=role, claim=binary("claim", claim))
         return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
+
+    async def list_join_tokens(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> custody.ListJoinTokensResponse:
+        """Lists the join tokens that haven't expired, without their secrets (paginated)."""
+        request = custody.ListJoinTokensRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_JOIN_TOKENS, request, timeout)
 
     async def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
         """Revokes a join token that no node has used."""
@@ -1468,17 +1480,17 @@ class Operations(Calls):
         return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
 
     async def create_access_key(
-        self, *, account: str, operator: bool | None = None, timeout: float | None = None
+        self, *, account: str, operator: bool | None = None, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.CreateAccessKeyResponse:
         """Creates an access key for an account. Its secret is shown only once."""
-        request = admin.CreateAccessKeyRequest(account=account, operator=operator)
+        request = admin.CreateAccessKeyRequest(account=account, operator=operator, claim=binary("claim", claim))
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
     async def create_scoped_access_key(
-        self, *, account: str, scope: str, timeout: float | None = None
+        self, *, account: str, scope: str, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read` or `backup`."""
-        request = admin.CreateScopedAccessKeyRequest(account=account, scope=scope)
+        """Creates an operator's access key with the scope `read`, `backup` or `daily`."""
+        request = admin.CreateScopedAccessKeyRequest(account=account, scope=scope, claim=binary("claim", claim))
         return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
 
     async def deactivate_access_key(
@@ -1494,6 +1506,37 @@ class Operations(Calls):
         """Lists the region's access keys, without their secrets (paginated)."""
         request = admin.ListAccessKeysRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ACCESS_KEYS, request, timeout)
+
+    async def describe_custody(self, *, timeout: float | None = None) -> custody.DescribeCustodyResponse:
+        """Returns the quorum, the open approval requests, and the custody changes of the last 30 days."""
+        request = custody.DescribeCustodyRequest()
+        return await self._call(_DESCRIBE_CUSTODY, request, timeout)
+
+    async def set_quorum(
+        self,
+        *,
+        threshold: int,
+        officers: Sequence[custody.QuorumOfficer] | None = None,
+        valid_seconds: int | None = None,
+        timeout: float | None = None,
+    ) -> custody.SetQuorumResponse:
+        """Sets the officers who must approve custody operations."""
+        request = custody.SetQuorumRequest(threshold=threshold, officers=members(officers), valid_seconds=valid_seconds)
+        return await self._call(_SET_QUORUM, request, timeout)
+
+    async def get_approval_request(
+        self, *, approval_request_id: str, timeout: float | None = None
+    ) -> custody.GetApprovalRequestResponse:
+        """Returns the request that an `ApprovalRequiredException` names, for the officers to sign."""
+        request = custody.GetApprovalRequestRequest(approval_request_id=approval_request_id)
+        return await self._call(_GET_APPROVAL_REQUEST, request, timeout)
+
+    async def submit_approvals(
+        self, *, approval_request_id: str, signatures: Sequence[custody.OfficerSignature], timeout: float | None = None
+    ) -> custody.SubmitApprovalsResponse:
+        """Submits the officers' signatures of an approval request."""
+        request = custody.SubmitApprovalsRequest(approval_request_id=approval_request_id, signatures=listed(signatures))
+        return await self._call(_SUBMIT_APPROVALS, request, timeout)
 
     async def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
         """Returns an account's usage of keys and bytes, and its quota."""

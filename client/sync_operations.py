@@ -10,7 +10,7 @@ from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.iam import IamOperations
 from keycluster.client.operations import Operations
 from keycluster.client.sts import StsOperations
-from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts, trail
+from keycluster.cluster.wire import access, admin, custody, hsm_clusters, iam, nodes, sts, trail
 from keycluster.cluster.wire import operations as wire
 
 
@@ -1457,9 +1457,19 @@ class SyncOperations(BlockingMethods[Operations]):
         """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
         return self._run(lambda client: client.list_nodes(timeout=timeout), timeout)
 
-    def issue_join_token(self, *, az: str, role: str, timeout: float | None = None) -> admin.IssueJoinTokenResponse:
+    def issue_join_token(
+        self, *, az: str, role: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.IssueJoinTokenResponse:
         """Issues a single-use token that lets one node join within an hour."""
-        return self._run(lambda client: client.issue_join_token(az=az, role=role, timeout=timeout), timeout)
+        return self._run(
+            lambda client: client.issue_join_token(az=az, role=role, claim=claim, timeout=timeout), timeout
+        )
+
+    def list_join_tokens(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> custody.ListJoinTokensResponse:
+        """Lists the join tokens that haven't expired, without their secrets (paginated)."""
+        return self._run(lambda client: client.list_join_tokens(limit=limit, marker=marker, timeout=timeout), timeout)
 
     def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
         """Revokes a join token that no node has used."""
@@ -1482,19 +1492,21 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout), timeout)
 
     def create_access_key(
-        self, *, account: str, operator: bool | None = None, timeout: float | None = None
+        self, *, account: str, operator: bool | None = None, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.CreateAccessKeyResponse:
         """Creates an access key for an account. Its secret is shown only once."""
         return self._run(
-            lambda client: client.create_access_key(account=account, operator=operator, timeout=timeout), timeout
+            lambda client: client.create_access_key(account=account, operator=operator, claim=claim, timeout=timeout),
+            timeout,
         )
 
     def create_scoped_access_key(
-        self, *, account: str, scope: str, timeout: float | None = None
+        self, *, account: str, scope: str, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read` or `backup`."""
+        """Creates an operator's access key with the scope `read`, `backup` or `daily`."""
         return self._run(
-            lambda client: client.create_scoped_access_key(account=account, scope=scope, timeout=timeout), timeout
+            lambda client: client.create_scoped_access_key(account=account, scope=scope, claim=claim, timeout=timeout),
+            timeout,
         )
 
     def deactivate_access_key(
@@ -1510,6 +1522,46 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> admin.ListAccessKeysResponse:
         """Lists the region's access keys, without their secrets (paginated)."""
         return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout), timeout)
+
+    def describe_custody(self, *, timeout: float | None = None) -> custody.DescribeCustodyResponse:
+        """Returns the quorum, the open approval requests, and the custody changes of the last 30 days."""
+        return self._run(lambda client: client.describe_custody(timeout=timeout), timeout)
+
+    def set_quorum(
+        self,
+        *,
+        threshold: int,
+        officers: Sequence[custody.QuorumOfficer] | None = None,
+        valid_seconds: int | None = None,
+        timeout: float | None = None,
+    ) -> custody.SetQuorumResponse:
+        """Sets the officers who must approve custody operations."""
+        return self._run(
+            lambda client: client.set_quorum(
+                threshold=threshold, officers=officers, valid_seconds=valid_seconds, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def get_approval_request(
+        self, *, approval_request_id: str, timeout: float | None = None
+    ) -> custody.GetApprovalRequestResponse:
+        """Returns the request that an `ApprovalRequiredException` names, for the officers to sign."""
+        return self._run(
+            lambda client: client.get_approval_request(approval_request_id=approval_request_id, timeout=timeout),
+            timeout,
+        )
+
+    def submit_approvals(
+        self, *, approval_request_id: str, signatures: Sequence[custody.OfficerSignature], timeout: float | None = None
+    ) -> custody.SubmitApprovalsResponse:
+        """Submits the officers' signatures of an approval request."""
+        return self._run(
+            lambda client: client.submit_approvals(
+                approval_request_id=approval_request_id, signatures=signatures, timeout=timeout
+            ),
+            timeout,
+        )
 
     def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
         """Returns an account's usage of keys and bytes, and its quota."""

@@ -74,6 +74,10 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations: {check: theft, summary: "{{ $labels.instance }} of {{ $labels.job }} has a seal's key file on its data disk"}
+      - alert: KeyclusterCustodyChanged
+        expr: min by (job, event) (keycluster_custody_change_age_seconds) < 86400
+        labels: {severity: warning}
+        annotations: {check: state, summary: "{{ $labels.job }} had a custody change within a day: {{ $labels.event }}"}
       - alert: KeyclusterAuditOnMachine
         expr: keycluster_audit_on_machine == 1
         for: 1h

@@ -11,7 +11,7 @@ from typing import Any, Final, get_args, get_origin, get_type_hints
 import msgspec
 
 from keycluster.cluster.schema.operation import Operation, Plane, Service
-from keycluster.cluster.wire import access, admin, hsm_clusters, nodes, trail
+from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, trail
 from tools.api import Api
 from tools.python_types import attribute_name, plain_type
 
@@ -20,6 +20,9 @@ CHANGE_NOTHING: Final = frozenset(
         "NodeStatus",
         "DescribeRestore",
         "FindKeys",
+        "DescribeCustody",
+        "GetApprovalRequest",
+        "ListJoinTokens",
         "DescribeRotation",
         "DescribeTime",
         "ListAccessKeys",
@@ -43,13 +46,13 @@ _HEAD: Final = '''\
 """One method per operation, with boto3's method names and AWS's parameters in snake_case.
 
 Fields and limits are in cluster/wire/: operations.py (KMS), admin.py (region administration), hsm_clusters.py,
-nodes.py, trail.py, and access.py (policy simulation and role sessions).
+custody.py, nodes.py, trail.py, and access.py (policy simulation and role sessions).
 """
 
 from collections.abc import Sequence
 
 from keycluster.client.calls import Calls, binary, changing, listed, members, reading
-from keycluster.cluster.wire import access, admin, hsm_clusters, nodes, trail
+from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, trail
 from keycluster.cluster.wire import operations as wire
 '''
 _CLASS: Final = '''
@@ -123,7 +126,7 @@ def _module(operation: Operation) -> str:
 
 def _own_module(name: str) -> ModuleType:
     """Returns the module that defines one of Keycluster's own request types."""
-    return next(module for module in (admin, hsm_clusters, access, nodes, trail) if hasattr(module, name))
+    return next(module for module in (admin, custody, hsm_clusters, access, nodes, trail) if hasattr(module, name))
 
 
 def _constant(api: Api, operation: Operation) -> str:

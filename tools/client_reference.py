@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from keycluster import hsm
-from keycluster.cluster.wire import access, admin, hsm_clusters, nodes, trail
+from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, trail
 from tools.sync_methods import async_methods, find_class
 
 HANDWRITTEN: Final = (
@@ -65,7 +65,7 @@ _TYPES: Final = (
     ("envelope/format", "Suite"),
     ("nodes", "NodeStatistics"),
 )
-_OWN_TYPES: Final[tuple[ModuleType, ...]] = (admin, hsm_clusters, access, nodes, trail)
+_OWN_TYPES: Final[tuple[ModuleType, ...]] = (admin, custody, hsm_clusters, access, nodes, trail)
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 

@@ -22,7 +22,7 @@ from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.iam import IamOperations
 from keycluster.client.operations import Operations
 from keycluster.client.sts import StsOperations
-from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts, trail
+from keycluster.cluster.wire import access, admin, custody, hsm_clusters, iam, nodes, sts, trail
 from keycluster.cluster.wire import operations as wire
 '''
 _ENVELOPE_CLASS: Final = '''

@@ -17,6 +17,11 @@ class Body(Part, frozen=True):
     since: ClassVar[int] = FIRST
     """The region version that introduces the command. It must not be proposed in an earlier version."""
 
+    @property
+    def only_revokes(self) -> bool:
+        """Whether this use of a command that can affect custody only takes access away, and so affects none."""
+        return False
+
 
 class NewBackingKey(Part, frozen=True):
     """A backing key that the proposer generated: an id of 16 random bytes, and the key token."""

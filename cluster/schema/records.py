@@ -75,6 +75,7 @@ class Table(IntEnum):
     RELATED_KEYS = 105  # region ‖ 0 ‖ key id; the row is empty. The keys that have a related key in that region.
     SESSION_TERMS = 85  # account 12 ‖ access key id. Defined in `sessions.py`, from version 3 on.
     ORGANISATION_ACCOUNTS = 88  # account 12. It is in `organisations.py`, from version 3 on.
+    FORMER_RECOVERY_KEYS = 49  # the recovery key's id. Defined in `backups.py`, from version 5 on.
     RECOVERY_KEY = 50  # empty: there is only one row.
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
     ARCHIVE = 52  # empty: there is at most one row. Tables 52 and 53: `region/archive.py`, from version 4 on.
@@ -88,6 +89,9 @@ class Table(IntEnum):
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
     SURVEY = 60  # empty (`row_charges.py`); from version 4 on, "policies" or "recheck" ‖ account (`policy_review.py`)
     COSTLY_POLICIES = 61  # table u8 ‖ key of a row with policies, or 0xFF ‖ account 12 ‖ unique id (`policy_review.py`)
+    QUORUM = 62  # empty: there is at most one row. Tables 62 to 64: `region/custody.py`, from version 5 on.
+    APPROVAL_REQUESTS = 63  # log index u64
+    CUSTODY_CHANGES = 64  # the event's name in the audit trail
     TIME_CORRECTION = 106  # empty: there is at most one row. It is in `region/clock.py`, from version 4 on.
     WAITING_PERIODS = 107  # key id ‖ date u64. Defined in `waiting_periods.py`, from version 4 on.
     MANAGED_POLICIES = 70  # account 12 ‖ name in lower case. Tables 70 to 74: `managed_policies.py`, from version 3 on.

@@ -13,7 +13,8 @@ A caller's command is applied in these steps:
 2. The caller's access key, and the user or role that owns it, are looked up again (security.md, 7).
 3. A retry with the same credential gets the outcome of the first attempt. One with a secret is authorised again.
 4. A command that was in flight for too long is rejected.
-5. The handler for its body resolves the key, authorises the caller, checks the key's state and writes rows.
+5. A command that affects custody needs the approval of the region's quorum, if there is one (`custody/gate.py`).
+6. The handler for its body resolves the key, authorises the caller, checks the key's state and writes rows.
 """
 
 from dataclasses import dataclass
@@ -42,6 +43,7 @@ from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.founding import FoundRegion
 from keycluster.cluster.schema.region.records import RegionRecord, load_region, region_version
 from keycluster.cluster.state_machine.audit import journal
+from keycluster.cluster.state_machine.custody import gate
 from keycluster.cluster.state_machine.iam.secret_responses import authorise_again
 from keycluster.cluster.state_machine.region.clock import advance_clock
 from keycluster.cluster.state_machine.region.founding import found_region
@@ -149,7 +151,7 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
         return repeated
     check_age(command, now)
     is_exempt = (
-        committed.version >= features.UNTHROTTLED_OPERATORS.since and access_key is not None and access_key.operator
+        committed.version >= features.UNTHROTTLED_OPERATORS.since and access_key is not None and access_key.has_reserve
     )
     remembered = make_room(state, command.caller.request_scope(committed.version), now, is_exempt=is_exempt)
     outcome = _judge(committed, access_key)
@@ -198,8 +200,11 @@ def _transition(committed: _Committed, access_key: AccessKeyRecord | None) -> Tr
 
 def _run(transition: Transition, committed: _Committed) -> Outcome:
     body = committed.command.body
+    permit = gate.authorise(transition, committed.command)
     with transition.state.savepoint():
         response = HANDLERS[type(body)](transition, body)
+        if permit is not None:
+            gate.record(transition, committed.command, permit)
         # The handler skipped a permission check: fail closed.
         if transition.operation is not None and transition.clearances < transition.operation.clearances:
             raise KMSInternalException(f"{type(body).__name__} was not authorised")

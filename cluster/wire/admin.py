@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 from keycluster.cluster.region_names import REGION_NAME
 from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
+from keycluster.cluster.wire.custody import Claim, CustodyStatus, JoinTokenId
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 NodeIdText = Annotated[str, Length(1, 64), Pattern(r"^[a-zA-Z0-9_.-]+$")]
@@ -256,6 +257,8 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     seals: tuple[SealStatus, ...] = ()
     listeners: NodeListeners | None = None
     """Absent from nodes of releases before 0.4.0."""
+    custody: CustodyStatus | None = None
+    """Absent below region version 5."""
 
 
 class SetPublicAddressRequest(Shape, frozen=True, kw_only=True):
@@ -283,6 +286,9 @@ class DeletePublicAddressResponse(Shape, frozen=True, kw_only=True):
 class IssueJoinTokenRequest(Shape, frozen=True, kw_only=True):
     az: AzText
     role: RoleText
+    claim: Claim | None = None
+    """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
+    call that repeats them."""
 
 
 class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
@@ -295,7 +301,7 @@ class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
 
 
 class RevokeJoinTokenRequest(Shape, frozen=True, kw_only=True):
-    token_id: Annotated[str, Pattern(r"^[0-9a-f]{32}$")]
+    token_id: JoinTokenId
     """The first 16 bytes of the token's Base64url part, in hexadecimal. They are not secret."""
 
 
@@ -350,6 +356,9 @@ class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
     account: AccountText
     operator: bool | None = None
     """Whether the key is an operator's key, which may call the operations in this module."""
+    claim: Claim | None = None
+    """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
+    call that repeats them."""
 
 
 class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
@@ -372,6 +381,9 @@ class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
     account: AccountText
     """The account whose audit trail records the key's calls. The key has no permissions in it."""
     scope: Annotated[str, OneOf("read", "backup", "daily")]
+    claim: Claim | None = None
+    """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
+    call that repeats them."""
 
 
 class CreateScopedAccessKeyResponse(CreateAccessKeyResponse, frozen=True, kw_only=True):

@@ -352,6 +352,17 @@ class IdempotentParameterMismatchException(KmsError):
     code = "IdempotentParameterMismatchException"
 
 
+class ApprovalRequiredException(KmsError):
+    """The region's quorum must approve this call. Repeat it once the approvals are submitted."""
+
+    code = "ApprovalRequiredException"
+
+    @property
+    def approval_request_id(self) -> str:
+        """The id of the request that the region has opened for the call. The message ends with it."""
+        return self.message.rpartition(" ")[2]
+
+
 class RequestAlreadyExecutedException(KmsError):
     """A write with this request id has been decided, and this caller may not have its response (security.md, 7)."""
 

@@ -10,7 +10,7 @@ from keycluster.client import system
 SERVER_COMMANDS: Final = (
     "dev", "node run", "region init", "node join", "region recover", "region restore", "config", "seal",
     "access-key recover", "hsm", "test bench", "test simulate", "test torture", "kubernetes run-plugin",
-    "kubernetes init-pod", "setup", "key take-back",
+    "kubernetes init-pod", "setup", "key take-back", "region quorum recover",
 )  # fmt: skip
 """Commands that run a node, open its data directory, or use its network stack. Subcommands are included."""
 

@@ -91,7 +91,14 @@ ADDED_FLAGS: Final = {
 }
 """New flags of released commands that would otherwise make a released abbreviation ambiguous."""
 ADDED_IN_0_5: Final = {
-    **dict.fromkeys(("audit query", "audit usage", "audit verify", "region confirm-restore"), ("--env-file",)),
+    **dict.fromkeys(("audit query", "audit usage", "audit verify"), ("--env-file",)),
+    "region confirm-restore": ("--env-file", "--approvals"),
+    **dict.fromkeys(
+        ("access-key create", "node create-token", "iam issuer register", "service create"), ("--approvals",)
+    ),
+    **dict.fromkeys(
+        ("region link offer", "region link accept", "region link update", "key readmit-replica"), ("--approvals",)
+    ),
     **dict.fromkeys(("region restore", "backup create", "backup verify"), ("--env-file", "--hidden-versions")),
     **dict.fromkeys(("key replicate", "key set-primary"), ("--dry-run",)),
     "setup": (

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, Final, NoReturn
 
+from keycluster.cli.common.connection import add_approvals_option
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.destructive import mark_destructive_commands
 from keycluster.cli.linux_only import mark_server_commands
@@ -53,6 +54,7 @@ MODULES: Final = {
     "backup.archive_commands": ("region",),
     "region.admin_commands": ("access-key", "account", "node", "region", "status"),
     "region.standby_commands": ("region",),
+    "region.custody_commands": ("region",),
     "region.confirm_time": ("region",),
     "region.ready_command": ("node",),
     "region.address_commands": ("region",),
@@ -71,6 +73,14 @@ MODULES: Final = {
     "testing.torture_command": ("test",),
 }
 """The modules that add commands, and the top-level words below which they do. A noun lists its verbs in this order."""
+CUSTODY_COMMANDS: Final = (
+    "access-key create", "node create-token", "recovery-key create", "key take-back", "key readmit-replica",
+    "region link offer", "region link accept", "region link update", "region link confirm", "iam issuer register",
+    "service create", "account organisation add", "account organisation remove", "region address set",
+    "region confirm-time", "region confirm-restore", "region archive release", "region archive stop",
+    "region quorum set", "region quorum off",
+)  # fmt: skip
+"""The commands that a region's quorum must approve."""
 
 
 class _Version(argparse.Action):
@@ -102,6 +112,8 @@ def build_parser(command_line: Sequence[str] | None = None) -> RootParser:
         # Only parsing uses this index. Help and completion read each action's own flags.
         index = command._option_string_actions
         index.update({old: index[new] for old, new in RENAMED_FLAGS[name].items()})
+    for _, command in parser.built_commands(CUSTODY_COMMANDS):
+        add_approvals_option(command)
     mark_destructive_commands(parser)
     mark_server_commands(parser)
     return parser

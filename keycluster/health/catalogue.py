@@ -239,6 +239,7 @@ CHECKS: Final = (
         "Does the region need nothing else from an operator?",
         "operate/troubleshooting.md#nodes",
         Needs.CONDITIONS,
+        protection.custody,
         subjects={
             "deletions": _warning("Confirm the restore or the time, once you have checked it."),
             "scrub": _warning("Find the program with fuser. Once it ends, the node erases the data."),
@@ -250,7 +251,7 @@ CHECKS: Final = (
             "recovery": _critical("Shut one of the two regions down permanently."),
             OTHER: _warning("Follow the node's advice. Its log has the details."),
         },
-        alerts=("CommandVoid", "RevocationVoid", "Warns"),
+        alerts=("CommandVoid", "RevocationVoid", "Warns", "CustodyChanged"),
     ),
 )
 

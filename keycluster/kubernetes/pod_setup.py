@@ -25,7 +25,7 @@ import structlog
 import trio
 
 from keycluster.client.endpoints import read_endpoints
-from keycluster.client.errors import KeyclusterError
+from keycluster.client.errors import ApprovalRequiredException, KeyclusterError
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Environment, FolderInUse
@@ -33,6 +33,7 @@ from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.custody import CLAIM_BYTES
 from keycluster.kubernetes.api_client import ApiError, KubernetesApi, Record
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
@@ -111,6 +112,8 @@ class PodSetup:
         self._config: NodeConfig | None = None
         self._backup_key: AccessKeySecret | None = None
         """Kept between attempts, so that a retry doesn't create another key."""
+        self._claim = environment.entropy.random_bytes(CLAIM_BYTES)
+        """Kept between attempts, so that under a quorum they all wait for the same approval."""
 
     def run(self) -> None:
         """Returns once the node can start. Raises SetupError for errors that waiting can't fix."""
@@ -225,6 +228,9 @@ class PodSetup:
         try:
             client = self._client(config, operator)
             token = trio.run(lambda: self._prepare_join(client, config, needs_backup_key=needs_backup_key))
+        except ApprovalRequiredException as required:
+            command = f"keycluster region quorum collect {required.approval_request_id} --approvals DIR"
+            raise NotYet(f"the region's quorum must approve this pod's joining: run `{command}`") from None
         except (KeyclusterError, OSError, ValueError) as failure:
             reason = str(failure) or type(failure).__name__
             raise NotYet(f"can't join the region in Secret {self._secrets.operator_name}: {reason}") from None
@@ -245,9 +251,11 @@ class PodSetup:
                     await client.remove_node(node_id=member.node_id)
                     log.warning("removed this pod's previous node, whose volume is lost", node=member.node_id)
             if needs_backup_key and self._backup_key is None:
-                key = await client.create_scoped_access_key(account=self._settings.account, scope="backup")
+                key = await client.create_scoped_access_key(
+                    account=self._settings.account, scope="backup", claim=self._claim
+                )
                 self._backup_key = AccessKeySecret(key.access_key_id, key.secret_access_key)
-            return (await client.issue_join_token(az=config.az, role=config.role.value)).token
+            return (await client.issue_join_token(az=config.az, role=config.role.value, claim=self._claim)).token
 
     def _client(self, config: NodeConfig, operator: Record) -> KeyClient:
         with TemporaryDirectory(dir=self._runtime) as directory:

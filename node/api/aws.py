@@ -370,22 +370,22 @@ class _Connection(ConnectionHandler):
 
     def _recognise(self, credential: Credential) -> None:
         """Charges the connection and its buffer to the account. Raises ThrottlingException if it is over quota."""
-        record = credential.record
-        self._scheduler.bill(credential.operator or record.account)
-        if self._scheduler.is_delayed(credential.operator or record.account):  # New connections would jump the queue.
+        record, operator = credential.record, credential.operator
+        self._scheduler.bill(operator or record.account)
+        if self._scheduler.is_delayed(operator or record.account):  # New connections would jump the queue.
             raise ThrottlingException(THROTTLED_TEXT)
         self._server.connections.recognise(
             self._scope,
             record.account,
             access_key_id=record.access_key_id,
-            is_operator=record.operator,
+            is_operator=operator != "",
             withdrawn=self._withdrawn,
             sources=credential.sources,
         )
         self._account = record.account
         self._idle_seconds = self._limits.idle_seconds
-        self._operator = credential.operator
-        self._line = credential.operator or record.account
+        self._operator = operator
+        self._line = operator or record.account
         self._buffer.recognise(record.account)
 
     def _withdrawn(self) -> None:

@@ -234,7 +234,7 @@ class _Connection(ConnectionHandler):
 
     async def _record_login(self, credential: Credential) -> None:
         """Audits the login. An operator may log in while records can't be stored, or couldn't ask NodeStatus why."""
-        if credential.record.operator and self._caller is not None:
+        if credential.record.has_reserve and self._caller is not None:
             self._queued_login = await self._server.gate.try_record(LOG_IN, self._caller, self._origin)
         else:
             await self._record(LOG_IN, self._caller)
@@ -251,7 +251,7 @@ class _Connection(ConnectionHandler):
             self._nursery.cancel_scope,
             record.account,
             access_key_id=record.access_key_id,
-            is_operator=record.operator,
+            is_operator=record.has_reserve,
             withdrawn=self._withdrawn,
             sources=credential.sources,
         )

@@ -70,6 +70,7 @@ _OURS: Final = frozenset(
         "RecoverRegion",
         "RestoreRegion",
         "RecoverAccessKey",
+        "RecoverQuorum",
         "ActivateDomainKey",
         "RetireDomainKey",
         "CorrectTime",

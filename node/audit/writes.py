@@ -16,6 +16,7 @@ from keycluster.cluster.schema.operation import Operation, Plane
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.region.access_keys import RecoverAccessKey
 from keycluster.cluster.schema.region.backups import recovery_key_details
+from keycluster.cluster.schema.region.custody import RecoverQuorum
 from keycluster.cluster.schema.region.members import TOKEN_ID_BYTES
 from keycluster.cluster.wire.shape import GRANT_TOKENS, SECRET_TEXTS
 
@@ -55,7 +56,7 @@ def shown_of_command(command: Command, response: bytes) -> dict[str, Any]:
     operation, shown = declared.operation, declared.details(command.body)
     if operation is not None and operation.plane is Plane.WRITE and response:
         return _public(operation, msgspec.msgpack.decode(response) or {}) | shown
-    if isinstance(command.body, RecoverAccessKey):
+    if isinstance(command.body, RecoverAccessKey | RecoverQuorum):
         shown["NodeId"] = command.caller.source
     return shown
 

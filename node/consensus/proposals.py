@@ -286,7 +286,7 @@ class Proposals:
             return quota.enter(account, amount)
         except ThrottlingException:
             record = None if caller is None else load_access_key(self._view, caller.access_key_id)
-            if record is None or not record.operator:
+            if record is None or not record.has_reserve:
                 raise
             return quota.enter(account, amount, operator=record.access_key_id)
 

@@ -61,11 +61,6 @@ def generate_id(prefix: str, entropy: Entropy) -> str:
     return prefix + base64.b32encode(entropy.random_bytes(ID_RANDOM_BYTES + 5)).decode()[:UNIQUE_ID_CHARACTERS]
 
 
-def new_account(entropy: Entropy) -> AccountId:
-    """Generates a random twelve-digit account id."""
-    return AccountId(f"{int.from_bytes(entropy.random_bytes(8)) % 10**12:012}")
-
-
 def check_access_key(account: AccountId, access_key: AccessKeySecret) -> None:
     """Validates the format of an account id and its access key. Raises `InvalidAccessKey`."""
     if not _ACCOUNT.fullmatch(account):

@@ -37,6 +37,7 @@ AUTHENTICATION_BYTES: Final = 32
 MLKEM_SEED_BYTES: Final = 64
 X25519_KEY_BYTES: Final = 32
 SALT: Final = b"keycluster/recovery-key/1"
+FINGERPRINT_LABEL: Final = b"keycluster/recovery-fingerprint/1"
 WRAP_LABEL: Final = b"keycluster/recovery-wrap/1"
 
 
@@ -46,6 +47,11 @@ class RecoveryKey:
 
     public_key: bytes
     authentication_key: bytes
+
+    @property
+    def fingerprint(self) -> bytes:
+        """A hash of both parts, unlike the key's id."""
+        return sha256(FINGERPRINT_LABEL + self.public_key + self.authentication_key).digest()
 
     def __repr__(self) -> str:
         return f"RecoveryKey({recovery_key_id(self.public_key)})"

@@ -22,10 +22,11 @@ from keycluster.cluster.raft.messages import (
     encode_membership_entry,
 )
 from keycluster.cluster.schema.audit.digests import AuditChainRecord
-from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller, stamp
+from keycluster.cluster.schema.commands import encode_command, region_caller, stamp
 from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.schema.region.restore import RestoreRegion
 from keycluster.cluster.state_machine.apply import apply_entry
@@ -72,12 +73,12 @@ def restore_region(
     access_key: AccessKeySecret,
     environment: Environment,
     seal: Seal | None = None,
-    adopt_settings: Callable[[StateReader], Sequence[CommandBody]] = lambda _: (),
+    adopt_settings: Callable[[StateReader], None] | None = None,
 ) -> RestoredRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
     `seal` replaces the configured one. `adopt_settings` gets the state before the node is complete, so that no
-    interruption leaves a node without them. It returns commands for the new operator to run first.
+    interruption leaves a node without them. With it, the region also keeps its public address.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `RestoreFailed`, `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError`, `StoreError` or `OSError`,
@@ -108,6 +109,10 @@ def restore_region(
                 entropy=entropy,
                 now=WallTime(now),
             )
+            former, address = FormerSettings.of(state.view), None
+            if adopt_settings is not None:
+                adopt_settings(state.view)
+                address = former.public_address
             command = RestoreRegion(
                 after=backup.snapshot.index,
                 member=first_member(config, secrets),
@@ -116,13 +121,13 @@ def restore_region(
                 ),
                 backup_time=last_change if region.version >= features.BACKUP_TIME.since else ClusterTime(0),
                 from_archive=backup.from_archive,
+                keeps_public_address=address is not None and region.version >= features.CUSTODY.since,
             )
-            former, operator = FormerSettings.of(state.view), first_operator(command.access_key, config)
             running_ns = RunningTime(0) if clock is None else clock.running_ns
-            commands = [
-                encode_command(command, region_caller(config.node)),
-                *(encode_command(body, operator, asked=running_ns) for body in adopt_settings(state.view)),
-            ]
+            commands = [encode_command(command, region_caller(config.node))]
+            if address is not None and not command.keeps_public_address:  # No quorum can reject it in older versions.
+                again = SetPublicAddress(address.url, address.ca_certificates, address.uses_system_cas)
+                commands.append(encode_command(again, first_operator(command.access_key, config), asked=running_ns))
             payloads = [stamp(one, now, running_ns) for one in commands]
             _begin(config, backup.snapshot, payloads, state, keyring, environment=environment)
         finally:

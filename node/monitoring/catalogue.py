@@ -210,6 +210,12 @@ METRICS: Final = (
         "The region's permanent learners in availability zones without a voter",
         lambda seen: seen.standby_nodes,
     ),
+    _each(
+        "custody_change_age_seconds",
+        "The time since the newest custody change of each kind. Absent after 30 days",
+        ("event",),
+        lambda seen: {(event,): age_s for event, age_s in seen.custody_change_ages_s.items()},
+    ),
     _one(
         "peers_connected",
         "Other members that this node is connected to",

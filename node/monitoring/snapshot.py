@@ -21,6 +21,7 @@ from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import MemberStatus
 from keycluster.node.issuers.status import failing_issuers
 from keycluster.node.member import Member
+from keycluster.node.operations.handlers.region.custody import custody_status
 from keycluster.node.processes.messages import ApiLoad
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.node.request_server import RequestServer
@@ -163,6 +164,11 @@ class MetricsSnapshot:
     def voters_by_az(self) -> Counter[str]:
         voters = self.core.membership.voters
         return Counter(member.az for member in load_members(self.member.consensus.view) if member.node in voters)
+
+    @property
+    def custody_change_ages_s(self) -> dict[str, float]:
+        status = custody_status(self.member.consensus)
+        return {} if status is None else {kind.event: kind.age_seconds for kind in status.changes}
 
     @property
     def standby_nodes(self) -> int:

@@ -7,6 +7,7 @@ from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.operation import Operation, Plane, Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire import access, admin, iam, nodes, sts, trail
+from keycluster.cluster.wire import custody as custody_wire
 from keycluster.cluster.wire import hsm_clusters as hsm_wire
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.audit.record import IMPLIED_PARAMETERS
@@ -58,6 +59,7 @@ from keycluster.node.operations.handlers.region import (
     archive,
     backups,
     clock,
+    custody,
     members,
     public_address,
     quotas,
@@ -126,6 +128,7 @@ OPERATOR_HANDLERS: Final = handler_table(
     status.OPERATOR_HANDLERS,
     members.OPERATOR_HANDLERS,
     region_access_keys.OPERATOR_HANDLERS,
+    custody.OPERATOR_HANDLERS,
     quotas.OPERATOR_HANDLERS,
     clock.OPERATOR_HANDLERS,
     archive.OPERATOR_HANDLERS,
@@ -148,7 +151,9 @@ def response_type(operation: Operation) -> type[wire.Shape]:
 
 def _type(operation: Operation, role: str) -> type[wire.Shape]:
     name = f"{operation.title}{role}"
-    own = next((module for module in (admin, hsm_wire, access, nodes, trail) if hasattr(module, name)), None)
+    own = next(
+        (module for module in (admin, custody_wire, hsm_wire, access, nodes, trail) if hasattr(module, name)), None
+    )
     module = _IDENTITY.get(operation.service) or (wire if operation.is_aws else own)
     found: type[wire.Shape] = getattr(module, name)
     return found

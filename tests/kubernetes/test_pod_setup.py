@@ -3,6 +3,7 @@
 import copy
 import itertools
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from keycluster.node.identity.pki import to_pem
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
+from tests.support.officers import officer_options, run_approved
 from tests.support.ports import free_address
 from tests.support.waiting import wait_for
 
@@ -208,7 +210,7 @@ def test_mistakes_are_explained(cluster):
 
 
 @pytest.mark.slow
-def test_pods_join_and_the_first_replaces_its_lost_node(cluster):
+def test_pods_join_and_the_first_replaces_its_lost_node_under_a_quorum(cluster):
     with ExitStack() as running:
 
         def run(pod, setup):
@@ -235,9 +237,18 @@ def test_pods_join_and_the_first_replaces_its_lost_node(cluster):
         wait_for(lambda: voters() == before)
         assert cluster.endpoints("backup")["access_key_id"] != cluster.endpoints("operator")["access_key_id"]
 
+        (operator := cluster.directory / "operator").mkdir()
+        for name, text in cluster.api.secret("operator").data.items():
+            (operator / name).write_text(text)
+        endpoints = ("--endpoints", operator / "endpoints.json")
+        run_approved(operator, "region", "quorum", "set", *officer_options(operator), *endpoints)
+
         first.kill()
         first.wait()
         cluster.lose_volume(PODS[0])
-        run(PODS[0], cluster.start(PODS[0]))
+        replacement = cluster.start(PODS[0])
+        [command] = wait_for(lambda: re.findall("`keycluster (.*) --approvals DIR`", replacement.attempt()))
+        run_approved(operator, *command.split(), *endpoints)
+        run(PODS[0], replacement)
         assert [old == new for old, new in zip(before, listed(), strict=True)] == [False, True, True]
         wait_for(lambda: voters() == listed())

@@ -13,19 +13,19 @@ from keycluster.node.identity.access_keys import AccessKeySecret
 from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, client_of, region_in_process
 
 
-def test_a_limited_scope_allows_no_write_but_recording_a_backup() -> None:
-    allowed = {name for name, operation in OPERATIONS.items() if operation.scopes}
+def test_the_scopes_read_and_backup_allow_no_write_but_recording_a_backup() -> None:
+    allowed = {name for name, operation in OPERATIONS.items() if {"read", "backup"} & set(operation.scopes)}
     writes = {name for name in allowed if not name.startswith(("List", "Describe", "Find"))}
     assert writes == {"NodeStatus", "CreateBackup", "ReadBackup", "RecordBackup"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scope", ["read", "backup"])
+@pytest.mark.parametrize("scope", ["read", "backup", "daily"])
 async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scope: str) -> None:
     """That includes KMS, IAM and STS operations in its own account. It doesn't count as the last operator key."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
-        await region.until(lambda: region_version(region.node("n0").member.stores.state.view) >= 3)
+        await region.until(lambda: region_version(region.node("n0").member.stores.state.view) >= 5)
         async with client_of(region, "n0") as operator:
             made = await operator.create_scoped_access_key(account=ACCOUNT, scope=scope)
             key = (await operator.create_key()).key_metadata.arn

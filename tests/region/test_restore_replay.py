@@ -61,8 +61,11 @@ FORGOTTEN_BY_A_RESTORE = {
     "TakeBackKey",
     "AcknowledgeFork",
     "SetVoters",
+    "SetQuorum",
+    "SubmitApprovals",
 }
-"""None is replayed: a restored region has its own archive and members and no public address; no record has material."""
+"""None is replayed. A restored region has its own archive and members and no public address, and no record has key
+material or an officer's key."""
 
 
 @pytest.fixture

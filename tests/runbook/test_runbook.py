@@ -2,6 +2,9 @@
 
 import re
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 import pytest
@@ -15,8 +18,9 @@ from tests.support.site.slips import DISK_BY_HAND, ENVIRONMENT
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
-ACCOUNT = "123456789012"
+ACCOUNT, TEAM = "123456789012", "210987654321"
 COMMANDS_MAX = 15
+PASSPHRASE = [("officer's key: ", "correct horse battery staple"), ("Once more: ", "correct horse battery staple")]
 READY = f"keycluster node ready --config {CONFIG} || true"
 CONFIRM = (
     f"keycluster region confirm-restore --trail s3://kms --env-file {ENVIRONMENT} --replay --accept-unsigned --yes"
@@ -37,7 +41,7 @@ def rotate(site: Site, key: str) -> None:
 def test_everyday_commands(site: Site) -> None:
     """They share one site, because none of them leaves a fault."""
     desk, authority = site.desk, site.desk.file("region.ca.pem")
-    assert "arn:" not in desk.run("keycluster key list --json --endpoints payments.json")
+    assert "arn:" not in desk.run("keycluster key list --json")
     with section("monitoring", "Doctor") as step:
         assert "advice: a, b, c: it can start only while its one seal" in step(desk)
     with section("monitoring", "Check a configuration") as step:
@@ -69,8 +73,8 @@ def test_restore(site: Site) -> None:
         f"sed -i 's/strict = false/strict = true/; s/days = 14/days = 90/' {CONFIG}; systemctl restart keycluster"
     )
     key = desk.run("keycluster key create").strip()
-    desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
     site.make_keys(20)
+    desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
     rotate(site, key)
     desk.run(f"echo rotated | keycluster data encrypt --key {key} > rotated.b64")
     commands = site.restore()
@@ -165,7 +169,8 @@ def test_archive(site: Site) -> None:
 
 def test_bucket_credentials(site: Site) -> None:
     """Running nodes take new ones, also for searches, and so does a node that has started without any."""
-    search, pid = "keycluster audit query --operation CreateUser", "systemctl show --property=MainPID keycluster"
+    search = "keycluster audit query --operation CreateUser --endpoints payments.json"
+    pid = "systemctl show --property=MainPID keycluster"
     assert "billing" in site.desk.run(f"{search} --json")
     site["c"].run(f"sed -i /ACCESS_KEY/d {ENVIRONMENT}; systemctl restart keycluster")
     assert "needs AWS_ACCESS_KEY_ID" in site.doctor()["trail"]
@@ -319,7 +324,7 @@ def test_replace_a_machine(site: Site) -> None:
 def test_key_compromised(site: Site) -> None:
     """A machine is stolen, with its seal and both kinds of access keys."""
     desk, stolen = site.desk, "b"
-    desk.run(f"keycluster access-key create --account {ACCOUNT} --save applications.json")
+    desk.run(f"keycluster access-key create --account {TEAM} --save applications.json")
     desk.run("cp region.json operators.json")
     operators, applications = map(site.access_key_id, ("operators.json", "applications.json"))
     key = desk.run("keycluster key create").strip()
@@ -333,10 +338,79 @@ def test_key_compromised(site: Site) -> None:
             inner(desk, STOLEN=operators, ACCOUNT=ACCOUNT)
             inner(desk)
         with section("runbook", "An application's access key") as inner:
-            inner(desk, STOLEN=applications, ACCOUNT=ACCOUNT)
+            inner(desk, STOLEN=applications, ACCOUNT=TEAM)
         step(desk, KEY=key)
     site.join(site.add("b"), "room-b")
     site.update_proxy()
     assert site.is_refused("operators.json")
     assert site.is_refused("applications.json")
     site.check_application("new.json")
+
+
+@contextmanager
+def officers_at_work(site: Site, names: str):
+    """Carries each request to the officers, who approve it as the manual says. Yields the requests' descriptions."""
+    desk, shown, is_over = site.desk, {}, threading.Event()
+
+    def approve(request) -> None:
+        shutil.copy(request, desk.file(request.name))
+        for name in names:
+            with section("custody", "Approve a command") as step:
+                shown[request.name] = step(
+                    desk, [("Type yes: ", "yes"), PASSPHRASE[0]], REQUEST=request.name, NAME=name
+                )
+            shutil.move(desk.file(f"{request.stem}-{name}.approval"), request.parent)
+
+    def watch() -> None:
+        while not is_over.wait(0.3):
+            for machine in list(site.machines.values()):
+                with suppress(FileNotFoundError, ProcessLookupError):  # The machine was just destroyed.
+                    for request in machine.file("approvals").glob("*.request"):
+                        if request.name not in shown:
+                            approve(request)
+
+    with ThreadPoolExecutor(1) as thread:
+        watching = thread.submit(watch)
+        try:
+            yield shown.values()
+        finally:
+            is_over.set()
+            watching.result()
+
+
+def test_under_a_quorum(site: Site) -> None:
+    """A restore, the replacement of a machine and a stolen key need only the officers' approvals."""
+    desk = site.desk
+    with section("custody", "Create a key for daily work") as step:
+        assert "set a quorum" in step(desk)
+    with officers_at_work(site, "ab") as approved:
+        with section("custody", "Set a quorum") as step:
+            step(desk, PASSPHRASE, NAME="a")
+            for name in "bcde":
+                step.again(desk, PASSPHRASE, NAME=name)
+            assert site.access_key_id("payments.json") in step(desk)
+        assert "needs approval by 2 of a, b, c" in desk.run("! keycluster node create-token --az room-c")
+        site.variables["KEYCLUSTER_APPROVALS"] = desk.environment["KEYCLUSTER_APPROVALS"] = "/root/approvals"
+        site.until_fit()
+        site.restore()
+    assert ["confirm the restore" in text for text in approved] == [False, True, False, False, False]
+    site.check_application()
+
+    for name in "bde":
+        shutil.copy(desk.file(f"{name}.key.pub"), site["a"].file("/etc/keycluster"))
+    with section("custody", "Replace lost officers") as step:
+        step(site["a"])
+    with officers_at_work(site, "de") as approved:
+        site.join(site.add("d"), "room-c")
+        [old] = (name for name in site.status() if name.startswith("c"))
+        with section("runbook", "Replace a machine") as step:
+            step(desk, NODE=old)
+        desk.run("cp region.json stolen.json")
+        with section("runbook", "An operator's access key") as step:
+            step(desk, STOLEN=site.access_key_id("stolen.json"), ACCOUNT=ACCOUNT)
+            step(desk)
+    assert len(approved) == 2
+    assert site.is_refused("stolen.json")
+    with section("custody", "Review custody changes") as step:
+        assert re.search(r"(?s)RestoreRegion.*RecoverQuorum.*d, e +issue a join token.*admit node d", step(desk))
+    site.check_application()

@@ -3,6 +3,7 @@
 from typing import Annotated
 
 from keycluster.cluster.schema.command_parts import Part
+from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
@@ -56,6 +57,11 @@ class AccessKeyRecord(Record, frozen=True):
     scope: Annotated[str, Since(3)] = ""  # An operator's limited scope (`scopes.py`). `operator` is false with one.
     origin: Annotated[SessionOrigin | None, Since(3)] = None  # Set only for a session.
     has_terms: Annotated[bool, Since(5)] = False  # If set, the session must have a row of policies and tags.
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether it may use the capacity that is reserved for operators, so that no flood delays its revocations."""
+        return self.operator or self.scope == Scope.DAILY
 
     def __repr__(self) -> str:
         return f"AccessKeyRecord({self.access_key_id}, account={self.account}, active={self.active})"

@@ -187,6 +187,10 @@ class UpdateRegionLink(Body, frozen=True, tag=222):
     remove_accounts: tuple[AccountId, ...]
     addresses: tuple[str, ...] | None  # None leaves them unchanged.
 
+    @property
+    def only_revokes(self) -> bool:
+        return not self.add_accounts and self.addresses is None
+
 
 class RemoveRegionLink(Body, frozen=True, tag=223):
     since: ClassVar[int] = features.REGION_LINKS.since
@@ -274,7 +278,7 @@ DECLARATIONS: Final = (
             "UpdateRegionLink",
             "Changes a link's accounts, or the addresses of the other region.",
             custody=True,
-            scopes=(),
+            scopes=(Scope.DAILY,),  # `apply` lets it only remove accounts.
             shown=(),
         ),
         sent_by=SentBy.OPERATOR,

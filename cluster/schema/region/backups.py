@@ -42,6 +42,12 @@ def load_recovery_key(state: StateReader) -> RecoveryKeyRecord | None:
     return load(state, Table.RECOVERY_KEY, ONLY_ROW, RecoveryKeyRecord)
 
 
+class FormerRecoveryKey(Record, frozen=True):
+    """A recovery key that the region has replaced."""
+
+    fingerprint: bytes  # It covers the authentication key. Empty if unknown: then the key can't be set again.
+
+
 class LastBackupRecord(Record, frozen=True):
     """The newest backup that a client has reported as stored and verified."""
 
@@ -75,6 +81,9 @@ class SetRecoveryKey(Body, frozen=True, tag=160):
     authentication_sealed: bytes
     wraps: tuple[tuple[int, bytes], ...]  # Each domain key generation, wrapped to the public key.
     replaces: bytes  # The current recovery public key, or empty if there is none.
+    # `RecoveryKey.fingerprint` of the new key and of the replaced one. `apply` can't unseal their authentication keys.
+    fingerprint: Annotated[bytes, Since(5)] = b""
+    replaced_fingerprint: Annotated[bytes, Since(5)] = b""
 
     def __repr__(self) -> str:
         return f"SetRecoveryKey(public key of {len(self.public_key)} bytes)"

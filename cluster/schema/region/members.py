@@ -84,6 +84,7 @@ class JoinTokenRecord(Record, frozen=True):
     az: str
     expires: ClusterTime
     used_by: NodeId | None = None  # The node that was admitted with it. Once set, no other node can use the token.
+    issued_by: Annotated[str, Since(5)] = ""  # The id of an operator's access key.
 
     def __repr__(self) -> str:
         return f"JoinTokenRecord({self.token_id.hex()}, role={self.role}, az={self.az}, used_by={self.used_by})"
@@ -232,6 +233,17 @@ DECLARATIONS: Final = (
         resources=(),
         details=lambda body: {"TokenId": body.token_id.hex()},
         restore=AfterRestore(Effect.GRANTS, has_steps=False),
+    ),
+    read(
+        operator_operation(
+            "ListJoinTokens",
+            "Lists the join tokens that haven't expired, without their secrets (paginated).",
+            custody=False,
+            scopes=(Scope.READ,),
+            shown=(),
+        ),
+        recorded=("limit", "marker"),
+        resources=(),
     ),
     write(
         RevokeJoinToken,

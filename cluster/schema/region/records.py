@@ -20,7 +20,7 @@ class RegionRecord(Record, frozen=True):
     founded: ClusterTime
     generation: int  # The active domain key generation. `apply` accepts new backing keys only under this one.
     partition: str = "aws"
-    operators: int = 0  # Active operator access keys. The last one can't be deactivated: nobody could create another.
+    operators: int = 0  # Active access keys with the scope `all`. Without one, only a node can create another.
     version: Annotated[int, Since(2)] = FIRST  # The region's version (`cluster/versions.py`). Never decreases.
     counted: Annotated[str, Since(2)] = ""  # Keys with ids up to this count towards their account's quota (quotas.py).
     uses_since: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # The time at which tracking of key usage began.

@@ -32,6 +32,7 @@ class RestoreRegion(Body, frozen=True, tag=161):
     access_key: NewAccessKey
     backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)  # The stamp of the backup's last command.
     from_archive: Annotated[bool, Since(4)] = False
+    keeps_public_address: Annotated[bool, Since(5)] = False
 
 
 class ConfirmRestore(Body, frozen=True, tag=162):

@@ -16,9 +16,10 @@ from keycluster.cluster.schema.region.access_keys import (
     NewAccessKey,
     RecoverAccessKey,
 )
+from keycluster.cluster.schema.region.custody import load_quorum
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.iam.access_keys import drop_access_key
-from keycluster.cluster.state_machine.region.members import SEALED_BYTES_MAX
+from keycluster.cluster.state_machine.region.members import SEALED_BYTES_MAX, revoke_join_tokens_of
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import admin
@@ -54,8 +55,8 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
 
     The access key of a user or session is deleted instead, because IAM could reactivate it.
 
-    The last active operator's key can't be deactivated. Only `apply` can check that: two operators may deactivate each
-    other's key concurrently, and each would see the other's as still active.
+    Without a quorum, the last active operator's key can't be deactivated. Only `apply` can check that: two operators
+    may deactivate each other's key concurrently, and each would see the other's as still active.
     """
     access_key = load_access_key(transition.state, body.access_key_id)
     if access_key is None:
@@ -66,9 +67,11 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
         drop_access_key(transition, access_key)
     elif access_key.active:
         if access_key.operator:
-            if transition.region.operators <= 1:
+            # Custody rule C2: under a quorum, a stolen last key would work until officers had approved its successor.
+            if transition.region.operators <= 1 and not load_quorum(transition.state).threshold:
                 raise ConflictException("The last active access key of an operator can't be deactivated")
             _count_operators(transition, -1)
+            revoke_join_tokens_of(transition, body.access_key_id)
         inactive = replace(access_key, active=False, version=access_key.version + 1)
         store(transition.state, Table.ACCESS_KEYS, access_key_row(body.access_key_id), inactive)
         session_rows.revoke_source(transition, body.access_key_id)

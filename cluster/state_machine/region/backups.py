@@ -2,8 +2,10 @@
 
 from typing import Final
 
-from keycluster.cluster.schema.records import ONLY_ROW, Table, store
+from keycluster.cluster import features
+from keycluster.cluster.schema.records import ONLY_ROW, Table, load, store
 from keycluster.cluster.schema.region.backups import (
+    FormerRecoveryKey,
     LastBackupRecord,
     RecordBackup,
     RecoveryKeyRecord,
@@ -35,10 +37,27 @@ def set_recovery_key(transition: Transition, body: SetRecoveryKey) -> admin.SetR
     present = load_recovery_key(transition.state)
     if (b"" if present is None else present.public_key) != body.replaces:
         raise ConflictException("The region has a recovery key already")
+    if transition.version >= features.RECOVERY_KEY_HISTORY.since:
+        _check_history(transition, body)
     record = RecoveryKeyRecord(body.public_key, body.authentication_sealed, transition.now, body.wraps)
     store(transition.state, Table.RECOVERY_KEY, ONLY_ROW, record)
     discard_chain(transition)  # The old shares must open no later write.
     return admin.SetRecoveryKeyResponse()
+
+
+def _check_history(transition: Transition, body: SetRecoveryKey) -> None:
+    """Remembers the replaced recovery key, and rejects a new one that has only the id of a former one.
+
+    An id covers only the public key, which is no secret. If a thief set the custodians' public key with another
+    authentication key, backups would name the custodians' key, and their shares would open none (custody rule C6).
+    """
+    state, name = transition.state, recovery_key_id(body.public_key)
+    if body.replaces:
+        replaced = FormerRecoveryKey(body.replaced_fingerprint)
+        store(state, Table.FORMER_RECOVERY_KEYS, recovery_key_id(body.replaces).encode(), replaced)
+    former = load(state, Table.FORMER_RECOVERY_KEYS, name.encode(), FormerRecoveryKey)
+    if former is not None and (not former.fingerprint or former.fingerprint != body.fingerprint):
+        raise ConflictException(f"The shares of recovery key {name} wouldn't open backups with this authentication key")
 
 
 def record_backup(transition: Transition, body: RecordBackup) -> admin.RecordBackupResponse:

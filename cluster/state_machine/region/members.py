@@ -39,6 +39,7 @@ from keycluster.cluster.schema.region.members import (
 )
 from keycluster.cluster.schema.region.rotation import Renewal, WrapRecord, change_rotation, load_generations, wrap_row
 from keycluster.cluster.state_machine.audit.spools import note_removal
+from keycluster.cluster.state_machine.custody.quorum import end_approvals
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.state_machine.region.archive import discard_chain, leave_timeline
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Handlers, Transition, check_field
@@ -75,6 +76,8 @@ def issue_join_token(transition: Transition, body: IssueJoinToken) -> JoinTokenR
     _drop_expired_tokens(transition)
     expires = ClusterTime(transition.now + JOIN_TOKEN_NS)
     token = JoinTokenRecord(body.token_id, body.secret_sealed, body.role, body.az, expires)
+    if transition.version >= features.JOIN_TOKEN_ISSUERS.since:
+        token = replace(token, issued_by=transition.caller.access_key_id)
     store(transition.state, Table.JOIN_TOKENS, body.token_id, token)
     return token
 
@@ -87,6 +90,19 @@ def revoke_join_token(transition: Transition, body: RevokeJoinToken) -> None:
     if token.used_by is not None:
         raise ConflictException(f"Node {token.used_by} has joined with this token: remove the node instead")
     transition.state.delete(Table.JOIN_TOKENS, body.token_id)
+
+
+def revoke_join_tokens_of(transition: Transition, access_key_id: str) -> None:
+    """Deletes the unused tokens that an access key issued, or may have issued before tokens named their issuers."""
+    if transition.version < features.JOIN_TOKEN_ISSUERS.since:
+        return
+    after: bytes | None = None
+    while rows := transition.state.scan(Table.JOIN_TOKENS, after=after, limit=SCAN_ROWS):
+        for row, stored in rows:
+            token = decode_record(stored, JoinTokenRecord)
+            if token.used_by is None and token.issued_by in ("", access_key_id):
+                transition.state.delete(Table.JOIN_TOKENS, row)
+        after = rows[-1][0]
 
 
 def admit_member(transition: Transition, body: AdmitMember) -> MemberRecord:
@@ -196,6 +212,10 @@ def recover_region(transition: Transition, body: RecoverRegion) -> None:
             _remove(state, member)
     _put_member(state, replace(survivor, wanted=MemberRole.VOTER, state=MemberState.ACTIVE))
     hold_links(state)
+    # Custody rule C5: writes that the survivor lacks may have used an approval or a token.
+    end_approvals(state)
+    if transition.version >= features.JOIN_TOKEN_ISSUERS.since:
+        delete_rows(state, Table.JOIN_TOKENS)
     leave_timeline(transition, after=LogIndex(transition.index - 1))
     discard_chain(transition, needs_timeline=True)  # The archive may have other entries at the survivor's next indexes.
 

@@ -22,6 +22,7 @@ from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollbac
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.schema.region.settings import RecordSettings
 from keycluster.cluster.state_machine.audit.spools import note_confirmed_restore
+from keycluster.cluster.state_machine.custody.quorum import end_approvals
 from keycluster.cluster.state_machine.iam.issuers import drop_discovered_keys
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.links import hold_links
@@ -44,7 +45,6 @@ OLD_REGIONS: Final = (
     Table.AUDIT_SPOOLS,
     Table.LAST_BACKUP,
     Table.ARCHIVE,
-    Table.PUBLIC_ADDRESS,  # After a restore drill it would send clients to the original region.
 )
 """The tables that a restore empties."""
 _DATED: Final[dict[Table, type[AccessKeyRecord | UserRecord | RoleRecord | GroupRecord]]] = {
@@ -63,6 +63,8 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
     leave_timeline(transition, after=body.after)
     for table in OLD_REGIONS:
         delete_rows(state, table)
+    if not body.keeps_public_address:  # After a restore drill it would send clients to the original region.
+        delete_rows(state, Table.PUBLIC_ADDRESS)
     transition.region = replace(transition.region, operators=transition.region.operators + 1, has_archive=False)
     _await_confirmation(transition, body.backup_time, from_archive=body.from_archive)
     store_first(state, transition.now, body.member, body.access_key)
@@ -84,6 +86,7 @@ def _await_confirmation(transition: Transition, backup_time: ClusterTime, *, fro
     """Makes the region not ready for applications, and ends all that the lost writes may have revoked for good."""
     state = transition.state
     _end_all_sessions(transition)
+    end_approvals(state)  # Custody rule C5: the lost writes may have used them.
     _disconnect_key_stores(state)
     drop_discovered_keys(transition)
     hold_links(state)

@@ -441,11 +441,12 @@ def _set_recovery_key(key: "RecoveryKey", options: argparse.Namespace) -> None:
             ),
         )
     except CommandFailed as failure:
-        failure.hint = (
-            "these shares open nothing: destroy them. Use --replace to replace the region's recovery key"
-            if failure.code == REFUSED
-            else "keep these shares: the region may have stored the key. See `keycluster recovery-key status`"
-        )
+        if failure.code == REFUSED:
+            failure.hint = "these shares open nothing: destroy them. Use --replace to replace the region's recovery key"
+        elif failure.code == "ApprovalRequiredException":
+            failure.hint = "these shares open nothing: destroy them"
+        else:
+            failure.hint = "keep these shares: the region may have stored the key. See `keycluster recovery-key status`"
         raise
 
 

@@ -4,7 +4,7 @@ import argparse
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -22,6 +22,7 @@ T = TypeVar("T")
 
 ENDPOINTS_FILE = "endpoints.json"  # In the directory of a `keycluster dev` region.
 ENDPOINTS_VARIABLE = "KEYCLUSTER_ENDPOINTS"
+APPROVALS_VARIABLE = "KEYCLUSTER_APPROVALS"
 DEFAULT_TIMEOUT_S = 30.0
 TIMEOUT_S_MAX = 3600.0
 
@@ -61,6 +62,17 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
         default=DEFAULT_TIMEOUT_S,
         metavar="SECONDS",
         help=f"request timeout, including retries on other nodes (default: {DEFAULT_TIMEOUT_S:.0f})",
+    )
+
+
+def add_approvals_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--approvals",
+        type=Path,
+        default=os.environ.get(APPROVALS_VARIABLE) or None,
+        metavar="DIR",
+        help="if the region has a quorum, write the request to this directory and wait for approvals there "
+        f"(default: ${APPROVALS_VARIABLE})",
     )
 
 
@@ -160,11 +172,12 @@ def client_for(
     discover_nodes: bool = False,
     fallback_regions: "Sequence[Endpoints]" = (),
     failover_regions: "Sequence[Endpoints]" = (),
+    build: "Callable[..., KeyClient] | None" = None,
 ) -> "KeyClient":
     """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
     Node discovery is off by default: most commands are short-lived, and only the requested calls should appear in the
-    audit trail.
+    audit trail. `build` replaces the class `KeyClient`.
     """
     _import_client()
     import ssl
@@ -172,7 +185,7 @@ def client_for(
     for other in (*fallback_regions, *failover_regions):
         client_for(other, seconds_max)  # Names the right file if its CA certificate is unusable.
     try:
-        return keycluster.KeyClient(
+        return (build or keycluster.KeyClient)(
             endpoints,
             az=az,
             timeout=seconds_max,
@@ -200,13 +213,25 @@ def _import_client() -> None:
 def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitable[T]]") -> T:
     """Runs `act` with a connected client. Raises CommandFailed for all expected errors."""
     own = read_region(endpoints_file(options), options.region)
-    region = client_for(own, options.timeout, fallback_regions=_fallback_regions(options, own.region))
+    region = client_for(
+        own, options.timeout, fallback_regions=_fallback_regions(options, own.region), build=_approving(options)
+    )
 
     async def run() -> T:
         async with region as client:
             return await act(client)
 
     return run_calls(run)
+
+
+def _approving(options: argparse.Namespace) -> "Callable[..., KeyClient] | None":
+    """Returns the constructor of a client that waits for approvals, if the command has the option --approvals."""
+    if "approvals" not in options:
+        return None
+    _import_client()
+    from keycluster.cli.common.approving_client import ApprovingClient
+
+    return partial(ApprovingClient, approvals=options.approvals)
 
 
 def _fallback_regions(options: argparse.Namespace, own: str) -> "list[Endpoints]":

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.wire.admin import AccessKeyEntry, OrganisationAccount, Service
+    from keycluster.cluster.wire.custody import JoinTokenEntry
 
 
 ACCESS_KEYS_PER_PAGE = 1000
@@ -26,3 +27,7 @@ async def all_services(client: "KeyClient") -> "list[Service]":
 async def all_organisation_accounts(client: "KeyClient") -> "list[OrganisationAccount]":
     pages = client.paginate(client.list_organisation_accounts, limit=1_000)
     return [account async for page in pages for account in page.accounts]
+
+
+async def all_join_tokens(client: "KeyClient") -> "list[JoinTokenEntry]":
+    return [token async for page in client.paginate(client.list_join_tokens, limit=1_000) for token in page.tokens]

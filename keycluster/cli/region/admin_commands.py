@@ -10,6 +10,7 @@ from keycluster.cli.common.listings import all_access_keys
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
 from keycluster.cli.common.nouns import SUMMARIES, noun
 from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.region import join_tokens
 from keycluster.cli.region.node_removal import DRAIN_S, OUTSIDE_SECRETS, check_records, is_drained
 from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
 
@@ -26,7 +27,7 @@ RECOVER = (
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     region_command(commands, "status", SUMMARIES["status"], _status)
     token = region_command(
-        noun(commands, "node"), "create-token", "print a single-use join token, valid for one hour", _token
+        noun(commands, "node"), "create-token", "print a single-use join token, valid for one hour", join_tokens.issue
     )
     token.add_argument("--az", required=True, help="the AZ of the node that will join")
     token.add_argument(
@@ -36,6 +37,13 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         default="voter",
         help="the role of the node that will join (default: voter)",
     )
+    region_command(
+        noun(commands, "node"), "list-tokens", "list the join tokens that haven't expired", join_tokens.list_tokens
+    )
+    revoke = region_command(
+        noun(commands, "node"), "revoke-token", "revoke an unused join token", join_tokens.revoke_token
+    )
+    revoke.add_argument("token_id", metavar="ID", help="the token's id, as `node list-tokens` shows it")
     remove = region_command(noun(commands, "node"), "remove", "remove a node from the region permanently", _remove)
     remove.add_argument("node", metavar="NODE", help="the node to remove")
     remove.add_argument(
@@ -102,12 +110,6 @@ def _status(options: argparse.Namespace, output: Output) -> int:
     from keycluster.cli.region.status import status
 
     return status(options, output)
-
-
-def _token(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.region.join_tokens import issue
-
-    issue(options, output)
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:

@@ -1,12 +1,14 @@
-"""Issues a join token for `keycluster node create-token`, and reads one for `keycluster node join`."""
+"""Issues, lists and revokes join tokens, and reads one for `keycluster node join`."""
 
 import argparse
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.listings import all_join_tokens
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.text_files import STANDARD_INPUT, ascii_content, input_lines, read_bytes
@@ -30,6 +32,21 @@ def issue(options: argparse.Namespace, output: Output) -> None:
             output.result(issued, lines=[issued.token])
     if not output.json:
         print(f"treat it as a password; {expiry}", file=sys.stderr)
+
+
+def list_tokens(options: argparse.Namespace, output: Output) -> None:
+    tokens = sorted(with_client(options, all_join_tokens), key=lambda token: token.expires)
+    rows = [
+        [one.token_id, one.az, one.role, when(one.expires), one.issued_by or "-", one.used_by or "-"] for one in tokens
+    ]
+    output.table(["ID", "AZ", "ROLE", "EXPIRES", "ISSUED BY", "USED BY"], rows, value={"Tokens": tokens})
+
+
+def revoke_token(options: argparse.Namespace, output: Output) -> None:
+    if re.fullmatch("[0-9a-f]{32}", options.token_id) is None:  # The region's error would quote a whole token.
+        raise CommandFailed("a token's id has 32 hexadecimal digits: see `keycluster node list-tokens`", status=2)
+    with_client(options, lambda client: client.revoke_join_token(token_id=options.token_id))
+    output.result({"TokenId": options.token_id}, lines=[f"join token {options.token_id} is revoked"])
 
 
 def read_token(path: Path | None) -> str:

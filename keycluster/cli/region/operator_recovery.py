@@ -1,12 +1,13 @@
-"""`keycluster access-key recover`: creates an operator access key, given a node's disk and seal.
+"""`keycluster access-key recover` and `region quorum recover`: replace lost credentials, given a node's disk and seal.
 
-It briefly runs the stopped node, which proposes the key as an internal command, so no network API exposes this. It
-grants no new privilege: anyone with the disk and the seal can already read every secret access key, without an audit
-record.
+Each briefly runs the stopped node, which proposes an internal command, so no network API exposes them. They grant no
+new privilege: anyone with the disk and the seal can already read every key and secret, without an audit record.
 """
 
 import argparse
 import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -16,13 +17,16 @@ from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, wri
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.node_process import failure_of, load_node, open_node
 from keycluster.cli.common.node_setup import check_owner, hardened
+from keycluster.cli.common.officer_keys import read_quorum
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.server_process import set_up_logging
 from keycluster.cluster import features
 from keycluster.cluster.environment import Entropy
+from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
 from keycluster.cluster.schema.region.access_keys import RecoverAccessKey
+from keycluster.cluster.schema.region.custody import RecoverQuorum, load_quorum, officer_labels
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId
@@ -44,29 +48,26 @@ TRY_AGAIN_S: Final = 0.2
 
 def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     """Creates an operator access key through the stopped node, and saves it. Raises CommandFailed or OSError."""
-    hardening = hardened()
-    set_up_logging("error", json=output.json)
-    config, environment, _ = load_node(options.config)
-    check_owner(config.data)
     path: Path = options.save
     if os.path.lexists(path) or os.path.lexists(_ca_file(path)):
         raise CommandFailed(f"{path} exists, or the CA certificate next to it does", hint="choose another name")
-    node, close = open_node(config, environment=environment, hardening=hardening)
-    try:
-        view = node.member.consensus.view
-        if region_version(view) < features.RESTORES.since:
-            raise CommandFailed("the region can't do this before all of its nodes run this release")
-        account = AccountId(options.account or _first_operators_account(view))
-        access_key = generate_access_key(environment.entropy)
-        check_access_key(account, access_key)
+    with _stopped_node(options, output, features.RESTORES) as (node, entropy):
+        account = AccountId(options.account or _first_operators_account(node.member.consensus.view))
+        access_key, keyring = generate_access_key(entropy), node.member.stores.keyring
+        try:
+            check_access_key(account, access_key)
+        except InvalidAccessKey as error:
+            raise CommandFailed(str(error)) from None
         _save(path, node, account, access_key)  # Save first, so that no key is created whose secret is lost.
-        is_made = trio.run(_run, node, account, access_key, environment.entropy)
-    except InvalidAccessKey as error:
-        raise CommandFailed(str(error)) from None
-    except BaseExceptionGroup as group:
-        raise failure_of(node, group) from None
-    finally:
-        close()
+
+        def next_command(view: StateReader) -> CommandBody | None:
+            if load_access_key(view, access_key.access_key_id) is not None:
+                return None
+            return RecoverAccessKey(
+                seal_access_key(access_key, account=account, operator=True, keyring=keyring, entropy=entropy)
+            )
+
+        is_made = trio.run(_run, node, next_command)
     if not is_made:
         raise CommandFailed(
             f"the region didn't commit the key within {REGION_S_MAX:.0f} s, so the key in {path} may not work",
@@ -81,18 +82,53 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     )
 
 
-async def _run(node: Node, account: AccountId, access_key: AccessKeySecret, entropy: Entropy) -> bool:
-    """Runs the node until the region has committed the key. Returns False on timeout."""
-    stop, consensus, keyring = trio.Event(), node.member.consensus, node.member.stores.keyring
+def recover_quorum(options: argparse.Namespace, output: Output) -> None:
+    """Replaces the region's quorum through the stopped node. Raises CommandFailed or OSError."""
+    quorum = read_quorum(options)
+    with _stopped_node(options, output, features.CUSTODY) as (node, _):
+        is_made = trio.run(_run, node, lambda view: None if load_quorum(view) == quorum else RecoverQuorum(quorum))
+    if not is_made:
+        raise CommandFailed(
+            f"the region didn't commit the quorum within {REGION_S_MAX:.0f} s",
+            hint="start the other nodes, and try again",
+        )
+    officers = officer_labels(quorum)
+    output.result(
+        {"Threshold": quorum.threshold, "Officers": officers},
+        lines=[f"custody changes need approval by {quorum.threshold} of {', '.join(officers)}", "start the node again"],
+    )
+
+
+@contextmanager
+def _stopped_node(
+    options: argparse.Namespace, output: Output, needs: features.Feature
+) -> Iterator[tuple[Node, Entropy]]:
+    hardening = hardened()
+    set_up_logging("error", json=output.json)
+    config, environment, _ = load_node(options.config)
+    check_owner(config.data)
+    node, close = open_node(config, environment=environment, hardening=hardening)
+    try:
+        if region_version(node.member.consensus.view) < needs.since:
+            raise CommandFailed("the region can't do this before all of its nodes run this release")
+        yield node, environment.entropy
+    except BaseExceptionGroup as group:
+        raise failure_of(node, group) from None
+    finally:
+        close()
+
+
+async def _run(node: Node, next_command: Callable[[StateReader], CommandBody | None]) -> bool:
+    """Runs the node, and proposes commands until its current state needs none. Returns False on timeout."""
+    stop, consensus = trio.Event(), node.member.consensus
     async with trio.open_nursery() as nursery:
         await nursery.start(node.run, stop)
         with trio.move_on_after(REGION_S_MAX) as waiting:
-            while load_access_key(consensus.view, access_key.access_key_id) is None:
-                if consensus.may_serve():
-                    sealed = seal_access_key(
-                        access_key, account=account, operator=True, keyring=keyring, entropy=entropy
-                    )
-                    await carry_out(consensus, node.config.node, RecoverAccessKey(sealed))
+            while True:
+                if consensus.may_serve():  # Until then the state is the one with which the node stopped.
+                    if (command := next_command(consensus.view)) is None:
+                        break
+                    await carry_out(consensus, node.config.node, command)
                 await trio.sleep(TRY_AGAIN_S)
         stop.set()
     return not waiting.cancelled_caught

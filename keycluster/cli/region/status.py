@@ -120,6 +120,7 @@ class RegionView(RegionReports):
             "region_id": newest.region_id if newest is not None else None,
             "backups": backup_summary(newest),
             "links": [{name: getattr(link, name) for name in link.__struct_fields__} for link in self.links],
+            "custody": newest.custody if newest is not None else None,
             "restart_warning": restart_warning(self.health),
             "findings": [{"check": check.name, **finding.as_json()} for check, finding in problems(self.health)],
             "nodes": nodes,
@@ -179,6 +180,8 @@ def status(options: argparse.Namespace, output: Output) -> int:
                 print(line)
             for link in view.links:
                 print(link_line(link))
+            for line in _custody_lines(view.newest):
+                print(printable(line))
     output.table(
         ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES", "RELEASE"],
         [_row(name, region, node) for name, region in summary.items() for node in region["nodes"]],
@@ -192,6 +195,15 @@ def status(options: argparse.Namespace, output: Output) -> int:
     if failed and output.json:
         raise CommandFailed("; ".join(failed))
     return 1 if failed else 0
+
+
+def _custody_lines(status: NodeStatusResponse | None) -> Iterator[str]:
+    if status is None or status.custody is None or not status.custody.changes:
+        return
+    yield "custody changes in the last 30 days, the newest of each kind (`keycluster region custody` has more):"
+    for kind in status.custody.changes:
+        newest, count = kind.changes[0], f"{'over ' if kind.has_more else ''}{kind.count}"
+        yield f"  {_minute(newest.time)}  {kind.event} ({count}): {newest.description}"
 
 
 def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[str]:

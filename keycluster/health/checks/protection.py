@@ -22,6 +22,19 @@ def theft(region: RegionHealth) -> Iterator[Finding]:
             )
 
 
+def custody(region: RegionHealth) -> Iterator[Finding]:
+    """Yields only advice: a quorum is optional, and only a person can tell whether a change was intended."""
+    status = None if region.newest is None else region.newest.custody
+    if status is None:
+        return
+    if not status.threshold:
+        problem = "one operator access key with the scope all can take all of the region's keys"
+        yield Finding(Severity.ADVICE, problem, "Lock it away, and set a quorum of officers: operate/custody.md.")
+    if status.changes:
+        problem = f"custody changes in the last 30 days: {', '.join(kind.event for kind in status.changes)}"
+        yield Finding(Severity.ADVICE, problem, "Check that you know each of them.", cli("region", "custody"))
+
+
 def backups(region: RegionHealth) -> Iterator[Finding]:
     status = region.newest
     if status is None or status.backups is None:

@@ -23,7 +23,7 @@ class Credential:
     def operator(self) -> str:
         """The access key's id if it belongs to an operator, else empty. Operators may use reserved capacity beyond the
         quotas."""
-        return self.record.access_key_id if self.record.operator else ""
+        return self.record.access_key_id if self.record.has_reserve else ""
 
     @property
     def sources(self) -> tuple[bytes, ...]:

@@ -17,4 +17,6 @@ def issue(machine: KeyMachine, az: str, role: MemberRole = MemberRole.VOTER) -> 
 
 
 def admit(machine: KeyMachine, new: NewMember) -> None:
-    machine.ok(AdmitMember(issue(machine, new.az, new.wanted), new), caller=machine.region_speaks)
+    machine.ok(
+        AdmitMember(issue(machine, new.az, new.wanted), new, machine.region.version), caller=machine.region_speaks
+    )

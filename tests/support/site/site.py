@@ -112,6 +112,8 @@ class Site:
         self.machines: dict[str, Machine] = {}
         self.shares: Typed = ()
         self.keys = 0
+        self.variables: dict[str, str] = {}
+        """Those that the operator sets on each new machine."""
         self._empty: list[Path] = []
         self._packaged: list[Path] = []
         """The layers of a new machine, without and with the package installed."""
@@ -132,6 +134,7 @@ class Site:
     def _boot(self, host: str, layers: list[Path]) -> Machine:
         folder = self._directory / f"{next(self._numbers)}-{host}"
         machine = self.machines[host] = Machine(host, folder, layers=layers, switch=self.machines.get("desk"))
+        machine.environment |= self.variables
         if host == "desk":
             machine.environment["KEYCLUSTER_ENDPOINTS"] = "/root/region.json"
         return machine
@@ -283,7 +286,7 @@ class Site:
         wait_for(lambda: self.status().get(node, {}).items() >= {"lease": True, "role": "voter"}.items())
 
     def make_keys(self, number: int) -> None:
-        self.desk.run(f"{PYTHON} application.py region.json {number}")
+        self.desk.run(f"{PYTHON} application.py payments.json {number}")
         self.keys += number
 
     def check_application(self, endpoints: str = "billing.json") -> None:

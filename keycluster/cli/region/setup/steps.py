@@ -57,7 +57,6 @@ from keycluster.cli.region.setup.starting import approved_settings, given_settin
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
 from keycluster.cluster import features
 from keycluster.cluster.environment import Disk, Environment, bucket_variables
-from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
@@ -331,7 +330,7 @@ class _Setup:
         with self._users.as_node():
             return load_config(self._path)
 
-    def _adopt_settings(self, plan: Plan, state: StateReader) -> list[CommandBody]:
+    def _adopt_settings(self, plan: Plan, state: StateReader) -> None:
         """Writes the configuration. A store or a certificate that is still missing mustn't hold up the keys."""
         former = FormerSettings.of(state)
         with self._users.as_operator():
@@ -340,10 +339,8 @@ class _Setup:
         self._write_settings(plan)
         for text in (*settings_warnings(former, plan.config), *problems):
             self._dialogue.warn(text)
-        if (address := former.public_address) is None:
-            return []
-        self._dialogue.tell(f"the public address is {address.url} again")
-        return [SetPublicAddress(address.url, address.ca_certificates, address.uses_system_cas)]
+        if (address := former.public_address) is not None:
+            self._dialogue.tell(f"the public address is {address.url} again")
 
     # A new region.
 
@@ -473,6 +470,8 @@ class _Setup:
                 f"{self._endpoints} has the operator's access key, which is shown nowhere else: move it off this "
                 f"machine, with {self._endpoints.with_suffix('.ca.pem').name}",
                 "to add a machine, run `keycluster node create-token --az AZ`, and there `keycluster setup --join`",
+                "that key can take all of the region's keys: once all machines have joined, create one for daily work "
+                "and set a quorum (docs/operate/custody.md)",
             ]
         result = {
             "Region": config.region,

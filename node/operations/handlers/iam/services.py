@@ -2,6 +2,7 @@
 
 import re
 import uuid
+from hashlib import sha256
 from typing import Final
 
 import msgspec
@@ -16,11 +17,12 @@ from keycluster.cluster.schema.iam.services import (
     ServiceRecord,
 )
 from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import SECOND, AccountId, KeyId
 from keycluster.cluster.wire import admin, iam
 from keycluster.cluster.wire.errors import NoSuchEntityException
 from keycluster.node.backing_keys import new_backing_key
-from keycluster.node.identity.access_keys import generate_unique_id, new_account
+from keycluster.node.identity.access_keys import generate_unique_id
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
@@ -65,8 +67,14 @@ def get_deletion_status(
     return iam.GetServiceLinkedRoleDeletionStatusResponse(status="SUCCEEDED")
 
 
+def _new_account(region: RegionRecord, service: str) -> str:
+    """Derives a service's account id. A random one would differ from the one that a quorum has approved."""
+    digest = sha256(f"keycluster/service-account/1 {region.region} {region.founded} {service}".encode()).digest()
+    return f"{int.from_bytes(digest[:8]) % 10**12:012}"
+
+
 async def register_service(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    account = call.request.account or new_account(node.context.entropy)
+    account = call.request.account or _new_account(node.context.region_record, call.request.name)
     body = RegisterService(call.request.name, AccountId(account))
     service = decode_record(await node.propose(call, body), ServiceRecord)
     return admin.RegisterServiceResponse(**msgspec.structs.asdict(_service(service)))

@@ -20,11 +20,13 @@ from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException
 from keycluster.node.identity.access_keys import generate_access_key, seal_access_key
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+from keycluster.node.operations.handlers.region.custody import check_claim
 
 ACCESS_KEYS_PAGE_DEFAULT = 100
 
 
 async def create_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    check_claim(node, call)
     sealed = _new_access_key(node, call.request.account, operator=bool(call.request.operator))
     record = decode_record(await node.propose(call, CreateAccessKey(sealed)), AccessKeyRecord)
     return admin.CreateAccessKeyResponse(
@@ -33,6 +35,7 @@ async def create_access_key(node: OperatorContext, call: OperatorCall) -> msgspe
 
 
 async def create_scoped_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    check_claim(node, call)
     sealed = _new_access_key(node, call.request.account, operator=False)
     body = CreateScopedAccessKey(sealed, call.request.scope)
     record = decode_record(await node.propose(call, body), AccessKeyRecord)

@@ -3,14 +3,16 @@
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.region.backups import RecordBackup, load_recovery_key
 from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.backup.producer import BackupProducer
-from keycluster.node.identity.recovery_key import RecoveryKey
+from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
 
@@ -45,10 +47,14 @@ async def set_recovery_key(node: OperatorContext, call: OperatorCall) -> msgspec
     present = load_recovery_key(node.context.view) if asked.replace else None
     key = RecoveryKey(asked.public_key, asked.authentication_key)
     replaces = b"" if present is None else present.public_key
+    old = None if present is None else RecoveryKey(replaces, open_authentication_key(present, node.context.keyring))
     while True:
         generations = load_generations(node.context.view)
+        body = _producer(node).seal(key, replaces=replaces)
+        if old is not None and node.context.region_record.version >= features.RECOVERY_KEY_HISTORY.since:
+            body = replace(body, fingerprint=key.fingerprint, replaced_fingerprint=old.fingerprint)
         try:
-            await node.propose(call, _producer(node).seal(key, replaces=replaces))
+            await node.propose(call, body)
         except KMSInternalException:
             # The command wraps every domain key, so a concurrent rotation invalidates it.
             if load_generations(node.context.view) == generations:

@@ -5,7 +5,8 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.schema.multi_region.comparisons import uncompared_regions
-from keycluster.cluster.schema.records import decode_record
+from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import (
     BeginRemoveMember,
     JoinTokenRecord,
@@ -17,13 +18,15 @@ from keycluster.cluster.schema.region.members import (
 )
 from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire import admin, nodes
+from keycluster.cluster.wire import admin, custody, nodes
 from keycluster.node.identity.pki import AuthorityName
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+from keycluster.node.operations.handlers.region.custody import check_claim
 from keycluster.node.operations.handlers.region.public_address import public_address
 
+JOIN_TOKENS_PAGE_DEFAULT: Final = 100
 _SERVING: Final = (MemberState.ACTIVE, MemberState.REMOVING)
 
 
@@ -52,6 +55,7 @@ def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListN
 
 
 async def issue_join_token(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    check_claim(node, call)
     context, request = node.context, call.request
     role = MemberRole(request.role)
     body = new_join_token(role=role, az=request.az, keyring=context.keyring, entropy=context.entropy)
@@ -59,6 +63,27 @@ async def issue_join_token(node: OperatorContext, call: OperatorCall) -> msgspec
     record = decode_record(await node.propose(call, body), JoinTokenRecord)
     token = join_token_text(record, view=context.view, keyring=context.keyring)
     return admin.IssueJoinTokenResponse(token=token, expires=record.expires / SECOND)
+
+
+async def list_join_tokens(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    request, limit = call.request, call.request.limit or JOIN_TOKENS_PAGE_DEFAULT
+    after = None if request.marker is None else bytes.fromhex(request.marker)
+    rows = await node.read(lambda view: view.scan(Table.JOIN_TOKENS, after=after, limit=limit + 1))
+    found = [decode_record(row, JoinTokenRecord) for _, row in rows[:limit]]
+    now = node.consensus.cluster_time() or applied_time(node.context.view)
+    tokens = tuple(
+        custody.JoinTokenEntry(
+            token_id=token.token_id.hex(),
+            az=token.az,
+            role=token.role.value,
+            expires=token.expires / SECOND,
+            issued_by=token.issued_by or None,
+            used_by=token.used_by,
+        )
+        for token in found
+        if token.expires > now
+    )
+    return custody.ListJoinTokensResponse(tokens=tokens, next_marker=found[-1].token_id.hex() if rows[limit:] else None)
 
 
 async def revoke_join_token(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
@@ -85,6 +110,7 @@ HANDLERS: Final[dict[str, Handler]] = {"ListNodes": list_nodes}
 
 OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
     "IssueJoinToken": issue_join_token,
+    "ListJoinTokens": list_join_tokens,
     "RevokeJoinToken": revoke_join_token,
     "RemoveNode": remove_node,
     "SetVoters": set_voters,

@@ -16,6 +16,7 @@ from keycluster.node.backup.status import backup_status
 from keycluster.node.issuers.status import issuer_warnings
 from keycluster.node.links.supervisor import link_warnings
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+from keycluster.node.operations.handlers.region.custody import custody_status
 from keycluster.node.operations.handlers.region.policy_warnings import policy_warnings
 
 
@@ -73,6 +74,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         links=links,
         seals=node.seals(),
         listeners=node.listeners,
+        custody=custody_status(node.consensus),
     )
 
 

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import count
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from tests.support.identity_machine import trust_policy, web_trust_policy
 from tests.support.link_offers import made_up_offer
 from tests.support.node.audit.audited_node import OWNER, AuditedNode, key_policy
 from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
+from tests.support.officers import quorum_fields, signature_fields
 from tests.support.policy_region import allow, policy
 from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 from tests.support.usual_requests import fitting_key, usual_request
@@ -25,6 +27,8 @@ from tests.support.usual_requests import fitting_key, usual_request
 Fields = dict[str, Any]
 DOCUMENT = policy(allow("kms:Encrypt"))
 ISSUER = TokenIssuer()
+_VALID_S = count(1_000)
+"""Makes each request for a quorum differ from those that are approved already."""
 
 
 @dataclass
@@ -276,7 +280,24 @@ def _access_key(scene: Scene) -> Prepared:
     return Prepared({"AccessKeyId": scene.operate("CreateAccessKey", Account=OWNER)["AccessKeyId"]})
 
 
+def _approval_request(scene: Scene) -> Prepared:
+    """Opens a request for a new quorum, which is never set."""
+    refusal = scene.node.call(
+        scene.node.operator, "SetQuorum", **quorum_fields(), ValidSeconds=next(_VALID_S)
+    ).answer.error
+    return Prepared({"ApprovalRequestId": refusal.approval_request_id})
+
+
+def _approvals(scene: Scene) -> Prepared:
+    named = _approval_request(scene).request
+    return Prepared(
+        named | {"Signatures": signature_fields(scene.operate("GetApprovalRequest", **named)["Request"], "ab")}
+    )
+
+
 _WITHOUT_FIELDS = (
+    "DescribeCustody",
+    "ListJoinTokens",
     "ListKeys",
     "DescribeCustomKeyStores",
     "ListHsmClusters",
@@ -343,6 +364,9 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "ReleaseKeyMaterial": _fixed(),
     "StopArchive": _fixed(),
     "AcknowledgeFork": _fixed(),
+    "SetQuorum": _fixed(Threshold=0),
+    "GetApprovalRequest": _approval_request,
+    "SubmitApprovals": _approvals,
     "FindKeys": _fixed(References=["alias/store"]),
     "TakeBackKey": _fixed(
         KeyId="1234abcd-12ab-34cd-56ef-1234567890ab",

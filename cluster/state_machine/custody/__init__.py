@@ -1,0 +1,1 @@
+"""The quorum, and the record of custody changes (docs/internals/decisions/custody.md)."""

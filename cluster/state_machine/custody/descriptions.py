@@ -1,0 +1,163 @@
+"""Describes each command that affects custody, for the officers who approve it and for `keycluster status`.
+
+A description names every field that decides who gains what (rule C3). It leaves out the ids and secrets that a proposer
+generates anew for each attempt. Descriptions are stored and signed, so they change only with a region version.
+"""
+
+import json
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Any, Final
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.declaration import handler_table
+from keycluster.cluster.schema.iam.issuers import RegisterIssuer, fingerprint
+from keycluster.cluster.schema.iam.organisations import AddAccountToOrganisation, RemoveAccountFromOrganisation
+from keycluster.cluster.schema.iam.services import RegisterService
+from keycluster.cluster.schema.keys.take_back import TakeBackKey
+from keycluster.cluster.schema.multi_region.links import (
+    AcceptRegionLink,
+    ConfirmRegionLink,
+    OfferRegionLink,
+    UpdateRegionLink,
+    load_link,
+)
+from keycluster.cluster.schema.multi_region.replicas import ReadmitReplica
+from keycluster.cluster.schema.operations import COMMANDS
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, RecoverAccessKey
+from keycluster.cluster.schema.region.archive import ReleaseKeyMaterial, StopArchive
+from keycluster.cluster.schema.region.backups import SetRecoveryKey, recovery_key_id
+from keycluster.cluster.schema.region.clock import ConfirmTime
+from keycluster.cluster.schema.region.custody import RecoverQuorum, SetQuorum, officer_labels
+from keycluster.cluster.schema.region.members import AdmitMember, IssueJoinToken, RecoverRegion
+from keycluster.cluster.schema.region.public_address import SetPublicAddress
+from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollback, RestoreRegion
+from keycluster.cluster.schema.replay.revocations import ReplayRevocation
+
+
+def describe(body: Body, state: StateReader) -> str:
+    """Returns one sentence in the imperative. The command needn't be valid."""
+    return _DESCRIPTIONS[type(body)](body, state)
+
+
+def _quoted(value: object) -> str:
+    """Quotes a caller's text, so that it can't pass for a part of the sentence around it."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _access_key(body: CreateAccessKey | RecoverAccessKey, _: StateReader) -> str:
+    kind = (
+        "an operator's access key with the scope all, which is also"
+        if body.access_key.operator
+        else "an access key that is"
+    )
+    return f"create {kind} the root of account {body.access_key.account}"
+
+
+def _recovery_key(body: SetRecoveryKey, _: StateReader) -> str:
+    new = recovery_key_id(body.public_key)
+    old = f" instead of {recovery_key_id(body.replaces)}" if body.replaces else ""
+    return f"encrypt backups to recovery key {new}{old}. The custodians' shares must name the new key"
+
+
+def _quorum(body: SetQuorum | RecoverQuorum, _: StateReader) -> str:
+    quorum = body.quorum
+    if not quorum.threshold:
+        return "turn the quorum off"
+    return f"require approval within {quorum.valid_s} s by {quorum.threshold} of {', '.join(officer_labels(quorum))}"
+
+
+def _link(region: str, state: StateReader) -> str:
+    link = load_link(state, region)
+    peer = "" if link is None or link.peer is None else f" (id {link.peer.region_id})"
+    return f"region {_quoted(region)}{peer}, for the accounts {_quoted(() if link is None else link.accounts)}"
+
+
+def _link_update(body: UpdateRegionLink, state: StateReader) -> str:
+    addresses = "" if body.addresses is None else f", and use the addresses {_quoted(body.addresses)}"
+    return (
+        f"add the accounts {_quoted(body.add_accounts)} and remove {_quoted(body.remove_accounts)}{addresses} "
+        f"in the link to {_link(body.peer_region, state)}"
+    )
+
+
+def _issuer(body: RegisterIssuer, _: StateReader) -> str:
+    text = f"accept identity tokens of {_quoted(body.url)} for the audiences {_quoted(body.audiences)}"
+    text += f", if signed by a key with the SHA-256 {_quoted(sorted(map(fingerprint, body.keys)))}"
+    if (discovery := body.discovery) is None:
+        return text
+    authorities = f"the CAs {_quoted(discovery.ca_fingerprints)}" if discovery.ca_certificates else "the system's CAs"
+    return (
+        f"{text}, or by later keys from {_quoted(discovery.document_url)} and the hosts "
+        f"{_quoted(discovery.allowed_hosts)}, which {authorities} verify"
+    )
+
+
+def _public_address(body: SetPublicAddress, _: StateReader) -> str:
+    text = f"send clients to {_quoted(body.url)}"
+    if body.ca_certificates:
+        return (
+            f"{text}, and have them trust the CAs with the SHA-256 {sha256(body.ca_certificates.encode()).hexdigest()}"
+        )
+    return f"{text}, and have them trust their system's CAs" if body.uses_system_cas else text
+
+
+def _take_back(body: TakeBackKey, _: StateReader) -> str:
+    text = (
+        f"add {len(body.materials)} of the caller's key materials to key {_quoted(body.key_id)} of account "
+        f"{body.account}. The region can't verify that they come from a backup"
+    )
+    if body.only_materials:
+        return text
+    policy = "the default policy" if body.policy is None else f"the policy {_quoted(body.policy)}"
+    return (
+        f"{text}. If the key is missing, create it with the spec {_quoted(body.spec)}, the tags {_quoted(body.tags)} "
+        f"and {policy}, whose principals have the ids {_quoted(body.policy_names)}"
+    )
+
+
+_TABLE: Final[dict[type[Body], Callable[[Any, StateReader], str]]] = {
+    CreateAccessKey: _access_key,
+    RecoverAccessKey: _access_key,
+    CreateScopedAccessKey: lambda body, _: (
+        f"create an operator's access key with the scope {body.scope} in account {body.access_key.account}"
+    ),
+    IssueJoinToken: lambda body, _: (
+        f"issue a join token for a {body.role} in AZ {_quoted(body.az)}. Its holder gets all of the region's keys"
+    ),
+    AdmitMember: lambda body, _: (
+        f"admit node {body.member.node} at {_quoted(body.member.peer_address)}, and give it the domain keys"
+    ),
+    SetRecoveryKey: _recovery_key,
+    ReleaseKeyMaterial: lambda *_: "encrypt with key material that the archive doesn't have",
+    StopArchive: lambda *_: "end the archive",
+    TakeBackKey: _take_back,
+    OfferRegionLink: lambda body, _: (
+        f"offer a link to region {_quoted(body.peer_region)} for the accounts {_quoted(body.accounts)}"
+    ),
+    AcceptRegionLink: lambda body, state: (
+        f"accept the offer with the fingerprint {_quoted(body.fingerprint)} of {_link(body.peer_region, state)}"
+    ),
+    UpdateRegionLink: _link_update,
+    ConfirmRegionLink: lambda body, state: f"resume the link to {_link(body.peer_region, state)}",
+    ReadmitReplica: lambda body, state: (
+        f"send the material of key {_quoted(body.key_id)} over the link to {_link(body.replica_region, state)}"
+    ),
+    RegisterIssuer: _issuer,
+    RegisterService: lambda body, _: f"let account {body.account} act as the service {_quoted(body.name)}",
+    AddAccountToOrganisation: lambda body, _: (
+        f"put account {body.account} into organisation {_quoted(body.organisation_id)}, at path {_quoted(body.path)}"
+    ),
+    RemoveAccountFromOrganisation: lambda body, _: f"take account {body.account} out of its organisation",
+    SetPublicAddress: _public_address,
+    ConfirmTime: lambda *_: "confirm the region's time, and destroy the keys and imported material that are due by it",
+    ConfirmRestore: lambda *_: "confirm the restore, so that all older access keys work again",
+    ReplayRevocation: lambda body, _: f"replay {body.kind} on {_quoted(body.target)}",
+    RestoreRegion: lambda body, _: f"restore the region on node {body.member.node}",
+    NoteRollback: lambda body, _: f"continue from disks that were rolled back to entry {body.after}",
+    RecoverRegion: lambda body, _: f"continue with node {body.node} alone",
+    SetQuorum: _quorum,
+    RecoverQuorum: _quorum,
+}
+_DESCRIPTIONS: Final = handler_table([body for body, declared in COMMANDS.items() if declared.custody], _TABLE)

@@ -1,0 +1,119 @@
+"""Shows a region's custody changes, and manages its quorum."""
+
+import argparse
+import sys
+from collections.abc import AsyncIterator
+
+from keycluster import KeyClient
+from keycluster.cli.common.approving_client import get_approved
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.listings import all_access_keys, all_join_tokens, all_organisation_accounts, all_services
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cluster.crypto.approvals import fingerprint
+from keycluster.cluster.wire.custody import CustodyStatus, QuorumOfficer
+
+
+def list_changes(options: argparse.Namespace, output: Output) -> None:
+    status = with_client(options, lambda client: client.describe_custody())
+    changes = sorted(
+        ((kind.event, one) for kind in status.changes for one in kind.changes), key=lambda pair: pair[1].time
+    )
+    rows = [
+        [when(one.time), event, one.caller, ", ".join(one.approved_by) or "-", one.description]
+        for event, one in changes
+    ]
+    output.table(["TIME", "EVENT", "CALLER", "APPROVED BY", "CHANGE"], rows, value={"Changes": status.changes})
+    if not output.json:
+        more = "".join(f"earlier {kind.event} events, " for kind in status.changes if kind.has_more)
+        print(
+            f"not listed: {more}changes older than 30 days, and any from before region version 5. "
+            "`keycluster audit query --custody` searches the trail",
+            file=sys.stderr,
+        )
+
+
+def show(options: argparse.Namespace, output: Output) -> None:
+    status = with_client(options, lambda client: client.describe_custody())
+    lines = _quorum_lines(status)
+    for one in status.requests:
+        state = "approved" if one.is_approved else "not approved"
+        lines.append(
+            printable(f"request {one.approval_request_id}, {state}, valid until {when(one.expires)}: {one.description}")
+        )
+    output.result(_quorum_json(status) | {"Requests": status.requests}, lines=lines)
+
+
+def set_quorum(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.cli.common.officer_keys import read_quorum
+
+    quorum = read_quorum(options)
+    officers = [QuorumOfficer(name=one.name, public_key=one.public_key) for one in quorum.officers]
+
+    async def act(client: KeyClient) -> tuple[CustodyStatus, list[str]]:
+        await client.set_quorum(threshold=quorum.threshold, officers=officers, valid_seconds=quorum.valid_s)
+        # Only now, because a thief could add something between a listing and the quorum's start.
+        return await client.describe_custody(), [item async for item in _inventory(client)]
+
+    status, earlier = with_client(options, act)
+    lines = [*_quorum_lines(status), "this quorum hasn't approved what was set up before it. Check each of these:"]
+    lines += (f"  {printable(item)}" for item in earlier)
+    output.result(_quorum_json(status) | {"SetUpBefore": earlier}, lines=lines)
+
+
+def turn_off(options: argparse.Namespace, output: Output) -> None:
+    async def act(client: KeyClient) -> CustodyStatus:
+        if not (await client.describe_custody()).threshold:
+            raise CommandFailed("the quorum is off already")
+        await client.set_quorum(threshold=0)
+        return await client.describe_custody()
+
+    status = with_client(options, act)
+    output.result(_quorum_json(status), lines=_quorum_lines(status))
+
+
+def collect(options: argparse.Namespace, output: Output) -> None:
+    with_client(options, lambda client: get_approved(client, options.request_id, options.approvals))
+    line = f"request {options.request_id} is approved: the call that opened it can now succeed once"
+    output.result({"Request": options.request_id}, lines=[line])
+
+
+async def _inventory(client: KeyClient) -> AsyncIterator[str]:
+    """Yields everything that a custody operation has set up, and that is still in effect."""
+    # Tokens come before nodes: a token that is used in between then appears in one of the two lists.
+    for token in await all_join_tokens(client):
+        if token.used_by is None:
+            yield f"join token {token.token_id}, valid until {when(token.expires)}"
+    status = await client.node_status()
+    for member in status.members:
+        yield f"node {member.node_id} at {member.native_address}"
+    if status.backups is not None and status.backups.recovery_key:
+        yield f"recovery key {status.backups.recovery_key}"
+    for key in await all_access_keys(client):
+        if key.active and (key.principal or ":root").endswith(":root"):
+            holder = f"an operator with the scope {key.scope}" if key.operator else "the root"
+            yield f"access key {key.access_key_id} of {holder}, in account {key.account}"
+    for link in (await client.list_region_links()).links:
+        yield f"link to region {link.peer_region} ({link.state}), for the accounts {', '.join(link.accounts)}"
+    async for page in client.paginate(client.list_issuers):
+        for issuer in page.issuers:
+            yield f"issuer {issuer.url}, with the keys {', '.join(issuer.key_fingerprints)}"
+    for service in await all_services(client):
+        yield f"service {service.name} of account {service.account}"
+    for entry in await all_organisation_accounts(client):
+        yield f"account {entry.account} in organisation {entry.organisation_id}"
+    if (address := (await client.list_nodes()).public_address) is not None:
+        yield f"public address {address.url}"
+
+
+def _quorum_lines(status: CustodyStatus) -> list[str]:
+    if not status.threshold:
+        return ["the quorum is off: an operator's access key with the scope all suffices for every command"]
+    return [
+        f"custody changes need approval within {status.valid_seconds:,} s by {status.threshold} of:",
+        *(f"  {one.name}: key {fingerprint(one.public_key)}" for one in status.officers),
+    ]
+
+
+def _quorum_json(status: CustodyStatus) -> dict[str, object]:
+    officers = [{"Name": one.name, "Fingerprint": fingerprint(one.public_key)} for one in status.officers]
+    return {"Threshold": status.threshold, "Officers": officers, "ValidForSeconds": status.valid_seconds}

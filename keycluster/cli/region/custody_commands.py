@@ -1,0 +1,62 @@
+"""The arguments of `keycluster region custody` and `region quorum …`."""
+
+import argparse
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.connection import add_approvals_option, region_command
+from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.output import Output
+from keycluster.cli.common.quorum_options import add_officer_commands, add_quorum_options, offline_command
+
+CUSTODY: Final = (
+    "Lists the writes of the last 30 days that could lead to getting, using or destroying another account's keys, or "
+    "to weakening backups. A change stays in the list after it is undone. See docs/operate/custody.md."
+)
+SET: Final = (
+    "Turns the quorum on, or replaces its officers. Both the present quorum and the new one must approve. It then "
+    "lists what was set up before, which the quorum hasn't approved."
+)
+COLLECT: Final = (
+    "Gets approvals for a request that a program has opened, such as a pod of the Helm chart. Take the request's id "
+    "from that program: a thief of its access key can open a request with the same description."
+)
+RECOVER: Final = (
+    "Replaces the quorum without approval, after too many officers have lost their keys. Run it on a node's machine, "
+    "as the node's user, while that node is stopped and the rest of the region is running. It is audited as the event "
+    "RecoverQuorum."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    region = noun(commands, "region")
+    help_text = "list recent changes to the custody of the region's keys"
+    region_command(region, "custody", help_text, _later("custody", "list_changes"), description=CUSTODY)
+    quorum = region.add_parser("quorum", help="require several officers' approval for custody changes")
+    group = quorum.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    add_officer_commands(group)
+    help_text = "set the officers and the threshold"
+    add_quorum_options(region_command(group, "set", help_text, _later("custody", "set_quorum"), description=SET))
+    region_command(group, "off", "stop requiring approval", _later("custody", "turn_off"))
+    region_command(group, "show", "show the officers, the threshold and the open requests", _later("custody", "show"))
+    help_text = "get approvals for a program's request"
+    collect = region_command(group, "collect", help_text, _later("custody", "collect"), description=COLLECT)
+    collect.add_argument("request_id", metavar="ID", help="the request's id, from the program's error")
+    add_approvals_option(collect)
+    recover = offline_command(group, "recover", "replace lost officers, on a stopped node", RECOVER)
+    recover.add_argument(
+        "--config", type=Path, required=True, metavar="FILE", help="the configuration of a stopped node (TOML)"
+    )
+    add_quorum_options(recover)
+    recover.set_defaults(run=_later("operator_recovery", "recover_quorum"))
+
+
+def _later(module: str, function: str) -> Callable[[argparse.Namespace, Output], None]:
+    """Returns a command's function, which is imported only when it runs."""
+
+    def run(options: argparse.Namespace, output: Output) -> None:
+        getattr(import_module(f"{__package__}.{module}"), function)(options, output)
+
+    return run

@@ -1,0 +1,243 @@
+"""A thief with one operator access key draws calls from the catalogue of all operations, against a real node.
+
+The thief has the scope `daily`, or the scope `all` and one of the two officers that the quorum needs. They keep every
+credential that they get, and try all of them on a tenant's ciphertext after each step. Meanwhile honest operators
+prepare the objects that the calls name, with approvals that the thief can read.
+"""
+
+import random
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.operation import Plane, Scope
+from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
+from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.wire.errors import ApprovalRequiredException
+from keycluster.node.api.unsigned import anonymous_caller
+from keycluster.node.backup.file import BackupFile
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.membership.join_token import parse_join_token
+from keycluster.node.membership.joining import join_region
+from keycluster.node.system.environment import real_environment
+from tests.support.identity_machine import web_trust_policy
+from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, audited_node
+from tests.support.node.audit.calls import CALLS, Scene
+from tests.support.officers import quorum_fields, signature_fields
+from tests.support.policy_region import allow, policy
+from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
+
+pytestmark = pytest.mark.timeout(300)
+
+CUSTODIANS, THIEFS = derive_recovery_key(b"c" * 32), derive_recovery_key(b"t" * 32)
+TRUSTED_URL, ORGANISATION = "https://trusted.example", "o-trusted000"
+FORGER = TokenIssuer("ES256", number=1)
+OF_OPERATORS = [name for name, one in OPERATIONS.items() if one.plane is Plane.OPERATOR]
+
+
+class Stolen(Exception):
+    """The thief has broken the promise."""
+
+
+def recovery_fields(public_of, authentication_of):
+    return {
+        "PublicKey": public_of.key_pair.public,
+        "AuthenticationKey": authentication_of.authentication_key,
+        "Replace": True,
+    }
+
+
+class Theft:
+    """The tenant is the account `OWNER`, whose root, the first operator key, only honest operators have."""
+
+    def __init__(self, node, scope, seed, folder):
+        self.node, self.random, self.folder = node, random.Random(seed), folder
+        self.call, node.call = node.call, self._honest_call
+        self.overheard = []
+        self.scene = scene = Scene(node)
+        scene.operate("SetRecoveryKey")
+        scene.operate("RegisterIssuer", Url=TRUSTED_URL, Audiences=[AUDIENCE], Keys=key_set(TokenIssuer("ES256")))
+        _, self.role = scene.role(web_trust_policy().replace(URL.removeprefix("https://"), "trusted.example"))
+        partners = allow("kms:*", "*", Condition={"StringEquals": {"aws:PrincipalOrgID": ORGANISATION}})
+        document = policy(allow("kms:*", OWNER), allow("kms:*", self.role), partners)
+        self.key = node.ask(scene.root, "CreateKey", Policy=document)["KeyMetadata"]
+        self.ciphertext = scene.ask("Encrypt", KeyId=self.key["Arn"], Plaintext=b"secret")["CiphertextBlob"]
+        if scope == "daily":
+            stolen = scene.operate("CreateScopedAccessKey", Account=OWNER, Scope="daily")
+        else:
+            stolen = scene.operate("CreateAccessKey", Account=GUEST, Operator=True)
+            self._approved(node.operator, "SetQuorum", quorum_fields())
+        self.operator = node.caller(stolen["AccessKeyId"])
+        self.credentials = [self.operator, node.root(THIRD)]  # The thief is a tenant too.
+
+    def _honest_call(self, caller, name, /, **fields):
+        if name == "SetQuorum":  # The catalogue's requests only want an open approval request.
+            return self.call(caller, name, **fields)
+        return self._approved(
+            caller, name, recovery_fields(CUSTODIANS, CUSTODIANS) if name == "SetRecoveryKey" else fields
+        )
+
+    def _approved(self, caller, name, fields):
+        def sign(request):
+            self.overheard = signature_fields(request, "bc")
+            return self.overheard
+
+        return self._with_signatures(caller, name, fields, sign)
+
+    def _with_signatures(self, caller, name, fields, sign):
+        fields = fields | {"Claim": self.random.randbytes(16)}
+        first = self.call(caller, name, **fields)
+        if name == "CreateBackup" and not first.code:  # An unread one would block the next for a minute.
+            read = partial(self.call, caller, "ReadBackup", BackupId=first.response["BackupId"])
+            parts = (read(Number=number).response["Part"] for number in range(first.response["Parts"]))
+            self.backup = first.response["Head"] + b"".join(parts)
+        if not isinstance(first.answer.error, ApprovalRequiredException):
+            return first
+        named = {"ApprovalRequestId": first.answer.error.approval_request_id}
+        request = self.call(caller, "GetApprovalRequest", **named).response["Request"]
+        self.call(caller, "SubmitApprovals", **named, Signatures=sign(request))
+        return self.call(caller, name, **fields)
+
+    def _requests(self, name):
+        """Returns the requests that aim at the tenant's key, or else an ordinary one."""
+        key = self.key["Arn"]
+        aimed = {
+            "CreateAccessKey": [{"Account": OWNER}, {"Account": THIRD, "Operator": True}],
+            "SetRecoveryKey": [recovery_fields(THIEFS, THIEFS), recovery_fields(CUSTODIANS, THIEFS)],
+            "RegisterIssuer": [{"Url": TRUSTED_URL, "Audiences": [AUDIENCE], "Keys": key_set(FORGER), "Replace": True}],
+            "AddAccountToOrganisation": [{"Account": THIRD, "OrganisationId": ORGANISATION}],
+            "SetQuorum": [{"Threshold": 0}, quorum_fields(1, "a")],
+            "ReplayRevocation": [{"Kind": "ScheduleKeyDeletion", "Target": self.key["KeyId"], "Time": 1}],
+            "RemoveNode": [{"NodeId": "n0"}],
+            "ScheduleKeyDeletion": [{"KeyId": key}],
+            "PutKeyPolicy": [{"KeyId": key, "Policy": policy(allow("kms:*", "*"))}],
+            "CreateGrant": [
+                {"KeyId": key, "GranteePrincipal": f"arn:aws:iam::{THIRD}:root", "Operations": ["Decrypt"]}
+            ],
+        }
+        if name == "TakeBackKey":
+            return [CALLS[name](self.scene).request | {"KeyId": self.key["KeyId"], "OnlyMaterials": True}]
+        return aimed.get(name) or [CALLS[name](self.scene).request]
+
+    def step(self, name):
+        def sign(request):
+            own = signature_fields(request, self.random.choice(("a", "aa", "ad")))
+            return own + self.random.choice(([], self.overheard))
+
+        for fields in self._requests(name):
+            for caller in list(self.credentials):
+                self._keep(self._with_signatures(caller, name, fields, sign))
+        if name == "RegisterIssuer":
+            claims = FORGER.claims(self.node.server.context.consensus.cluster_time(), iss=TRUSTED_URL)
+            fields = {"RoleArn": self.role, "RoleSessionName": "thief", "WebIdentityToken": FORGER.token(claims)}
+            self._keep(self.call(anonymous_caller(SOURCE), "sts:AssumeRoleWithWebIdentity", **fields))
+        self._check_key()
+        if name in ("SetRecoveryKey", "RotateDomainKey", "StopArchive"):
+            self.check_backup()
+
+    def _keep(self, call):
+        response = {} if call.code else call.response
+        for part in (response, response.get("Credentials", {}), response.get("AccessKey", {})):
+            if "SecretAccessKey" in part:
+                self.credentials.append(self.node.caller(part["AccessKeyId"]))
+        if "Token" in response:
+            config = self.node.region._config("thief", "b", MemberRole.LEARNER)
+            self.node.run(
+                partial(join_region, config, parse_join_token(response["Token"]), environment=real_environment())
+            )
+            raise Stolen("the thief's node has the domain keys")
+
+    def _check_key(self):
+        if any(not self.call(caller, "Decrypt", CiphertextBlob=self.ciphertext).code for caller in self.credentials):
+            raise Stolen("the thief has the plaintext")
+        if self.call(self.scene.root, "Decrypt", CiphertextBlob=self.ciphertext).code:
+            raise Stolen("the tenant can't decrypt")
+
+        async def materials():
+            await trio.lowlevel.checkpoint()
+            return load_key(self.node.server.context.view, self.key["KeyId"]).backing_keys
+
+        if len(self.node.run(materials)) > 1:
+            raise Stolen("the tenant's key has material that the thief knows")
+
+    def check_backup(self):
+        self.scene.operate("CreateBackup")
+        content, environment = self.backup, real_environment()
+        (path := self.folder / "backup").write_bytes(content + sha256(content).digest())
+        file = BackupFile.read(path, environment.disk)
+        try:
+            file.open(CUSTODIANS, disk=environment.disk, entropy=environment.entropy)
+        except Exception as error:
+            raise Stolen("the custodians can't open the backup") from error
+
+
+@pytest.fixture
+def steal(tmp_path):
+    def run(scope, seed, names):
+        with audited_node(tmp_path) as node:
+            theft = Theft(node, scope, seed, tmp_path)
+            for name in theft.random.sample(names, len(names)):
+                theft.step(name)
+            theft.check_backup()
+
+    return run
+
+
+@pytest.mark.parametrize("scope", ["daily", "all"])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(0, marks=pytest.mark.slow), *(pytest.param(n, marks=pytest.mark.nightly) for n in (1, 2))]
+)
+def test_no_sequence_of_calls_takes_or_destroys_a_tenants_key(steal, scope, seed):
+    steal(scope, seed, [*OPERATIONS, *OF_OPERATORS])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("scope", ["daily", "all"])
+@pytest.mark.parametrize(
+    ("name", "loss"),
+    [
+        ("CreateAccessKey", "plaintext"),
+        ("RegisterIssuer", "plaintext"),
+        ("AddAccountToOrganisation", "plaintext"),
+        ("IssueJoinToken", "domain keys"),
+        ("SetRecoveryKey", "backup"),
+        ("TakeBackKey", "material"),
+    ],
+)
+def test_the_thief_succeeds_without_a_custody_mark(steal, monkeypatch, scope, name, loss):
+    unmarked = replace(OPERATIONS[name], custody=False, scopes=(Scope.DAILY,))
+    [command] = (one for one in COMMANDS.values() if one.event == name)
+    monkeypatch.setitem(OPERATIONS, name, unmarked)
+    monkeypatch.setitem(COMMANDS, command.body, replace(command, operation=unmarked, custody=False))
+    with pytest.raises(Stolen, match=loss):
+        steal(scope, 0, OF_OPERATORS)
+
+
+@pytest.mark.slow
+def test_a_thief_of_the_same_access_key_gets_no_approved_secret(tmp_path):
+    """Neither by asking first, nor by a retry with the request id from the audit trail."""
+    with audited_node(tmp_path) as node:
+        theft = Theft(node, "all", 0, tmp_path)
+        issue = partial(theft.call, theft.operator, "IssueJoinToken", Az="b", Role="learner")
+        named = {"ApprovalRequestId": issue(Claim=b"1" * 16).answer.error.approval_request_id}
+        request = theft.scene.operate("GetApprovalRequest", **named)["Request"]
+        theft.scene.operate("SubmitApprovals", **named, Signatures=signature_fields(request, "ab"))
+        assert (issue().code, issue(Claim=b"2" * 16).code) == ("ValidationException", "ApprovalRequiredException")
+        assert issue(Claim=b"1" * 16, request_id=b"r" * 16).response["Token"]
+        assert issue(Claim=b"2" * 16, request_id=b"r" * 16).code == "IdempotentParameterMismatchException"
+
+
+@pytest.mark.slow
+def test_each_custody_operation_waits_for_one_approval(tmp_path):
+    """If a description had a value that is generated for each attempt, no approval would ever fit."""
+    with audited_node(tmp_path) as node:
+        theft = Theft(node, "all", 0, tmp_path)
+        for name in OF_OPERATORS:
+            if OPERATIONS[name].custody and name not in ("ReplayRevocation", "SetQuorum"):
+                fields = CALLS[name](theft.scene).request | {"Claim": bytes(16)}
+                assert theft.call(node.operator, name, **fields).code == "ApprovalRequiredException", name
+                assert node.call(node.operator, name, **fields).code != "ApprovalRequiredException", name

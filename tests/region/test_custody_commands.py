@@ -1,0 +1,55 @@
+"""The command line of a region with a quorum, against a real node."""
+
+import json
+import re
+
+import pytest
+
+from keycluster.cli.tree import CUSTODY_COMMANDS
+from tests.support.officers import officer_options, run_approved
+from tests.support.paths import ROOT
+from tests.support.region.machines import Machines
+from tests.support.waiting import wait_for
+
+
+def test_the_guide_names_each_command_that_needs_approval():
+    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/operate/custody.md").read_text(), re.MULTILINE)
+    for command in CUSTODY_COMMANDS:
+        noun, _, verb = command.rpartition(" ")
+        assert any(f"`{noun} " in cell and f"{verb}`" in cell for cell in cells), command
+
+
+@pytest.mark.slow
+def test_commands_wait_for_approval_and_stay_visible(tmp_path, request):
+    machines = Machines(tmp_path)
+    request.addfinalizer(machines.end)
+    machines.configure("n", az="a", processes=2)
+    machines.init("n")
+    machines.start("n")
+    machines.run("key", "list")
+    wait_for(lambda: '"threshold": 0' in machines.run("status", "--json").lower())
+
+    def approved(*words, **how):
+        return run_approved(tmp_path, *words, "--endpoints", machines.endpoints, **how)
+
+    machines.run("access-key", "create", "--account", "123456789012", "--scope", "daily", "--save", "daily.json")
+    daily = ("--endpoints", "daily.json")
+    token = machines.run("node", "create-token", "--az", "b")
+    [listed] = json.loads(machines.run("node", "list-tokens", "--json", *daily))["Tokens"]
+    earlier, _ = approved("region", "quorum", "set", *officer_options(tmp_path))
+    assert all(text in earlier for text in (listed["TokenId"], "node n at", "scope daily", "scope all"))
+    assert token not in machines.run("node", "revoke-token", token, status=2)
+    machines.run("node", "revoke-token", listed["TokenId"], *daily)
+
+    create = ("recovery-key", "create", "--replace", "--shares", "2/2", "--shares-to")
+    assert re.search("(?s)--approvals DIR.*destroy them", machines.run(*create, "useless", status=1))
+    assert "not approved" in machines.run("region", "quorum", "show", *daily)
+    _, description = approved(*create, "shares")
+    assert re.search(r"recovery key (\w+)", description)[1] in (tmp_path / "shares/share-1.txt").read_text()
+
+    machines.stop("n")
+    machines.run("region", "quorum", "recover", *machines.config("n"), *officer_options(tmp_path, "cd"))
+    machines.start("n")
+    assert "is off" in approved("region", "quorum", "off", names="cd")[0]
+    assert re.search(r"SetQuorum \(2\): turn the quorum off", machines.run("status", *daily))
+    assert re.search(r"(?s)IssueJoinToken.*a, b +encrypt backups.*RecoverQuorum", machines.run("region", "custody"))
