@@ -16,6 +16,7 @@ from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import ascii_content, input_lines, read_bytes
 
 if TYPE_CHECKING:
+    from keycluster.cli.common.custodians import Custodian
     from keycluster.cli.common.share_input import ShareCollector
     from keycluster.cluster.environment import Entropy
     from keycluster.node.identity.recovery_key import NewRecoveryKey, OpenRecoveryKey
@@ -95,7 +96,8 @@ def new_recovery_key(
         f"share {number} of {count} of {name}; any {threshold} open its backups\n\n{_in_lines(share)}\n"
         for number, share in enumerate(shares, start=1)
     ]
-    files = _share_files(texts, options.custodians)  # Now, so that an unusable key fails before anything changes.
+    custodians = _custodians(options.custodians, count)
+    files = _share_files(texts, custodians)  # Now, so that an unusable key fails before anything changes.
 
     def hand_out() -> None:
         if options.shares_to is None:
@@ -104,6 +106,9 @@ def new_recovery_key(
         else:
             before_writing(files)
             _write_shares(files, options.shares_to)
+            # The command can still fail, and with --json scripts parse standard error as one JSON object.
+            if custodians and not options.json:
+                _print_recipients(custodians)
 
     return NewRecoveryKey(key, hand_out)
 
@@ -222,16 +227,25 @@ def _write_shares(files: dict[str, bytes], folder: Path) -> None:
     write_new_files(folder, files)
 
 
-def _share_files(texts: list[str], public_keys: list[Path]) -> dict[str, bytes]:
-    """Returns each share's file by name, encrypted if the custodians' public keys are given."""
+def _print_recipients(custodians: "list[Custodian]") -> None:
+    for number, custodian in enumerate(custodians, start=1):
+        print(printable(f"share {number} is encrypted to {custodian.path}: {custodian.recipient}"), file=sys.stderr)
+
+
+def _custodians(public_keys: list[Path], count: int) -> "list[Custodian]":
     from keycluster.cli.common.custodians import read_custodians
 
-    if not public_keys:
-        return {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)}
-    if len(public_keys) != len(texts):
-        message = f"{len(texts)} shares need {len(texts)} --custodian options, not {len(public_keys)}"
+    if public_keys and len(public_keys) != count:
+        message = f"{count} shares need {count} --custodian options, not {len(public_keys)}"
         raise CommandFailed(message, hint="--shares M/N sets their number", status=2)
-    pairs = enumerate(zip(read_custodians(public_keys), texts, strict=True), start=1)
+    return read_custodians(public_keys)
+
+
+def _share_files(texts: list[str], custodians: "list[Custodian]") -> dict[str, bytes]:
+    """Returns each share's file by name, encrypted if there are custodians."""
+    if not custodians:
+        return {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)}
+    pairs = enumerate(zip(custodians, texts, strict=True), start=1)
     return {f"share-{number}.{custodian.suffix}": custodian.encrypt(text) for number, (custodian, text) in pairs}
 
 
