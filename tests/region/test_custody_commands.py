@@ -7,13 +7,13 @@ import pytest
 
 from keycluster.cli.tree import CUSTODY_COMMANDS
 from tests.support.officers import officer_options, run_approved
-from tests.support.paths import ROOT
 from tests.support.region.machines import Machines
+from tests.support.site.page import PAGES
 from tests.support.waiting import wait_for
 
 
 def test_the_guide_names_each_command_that_needs_approval():
-    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/operate/custody.md").read_text(), re.MULTILINE)
+    cells = re.findall(r"^\| (`.*?) \|", PAGES["custody"], re.MULTILINE)
     for command in CUSTODY_COMMANDS:
         noun, _, verb = command.rpartition(" ")
         assert any(f"`{noun} " in cell and f"{verb}`" in cell for cell in cells), command
