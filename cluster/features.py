@@ -604,6 +604,14 @@ TAKE_BACK: Final = Feature(
     summary="An operator can take back a lost key from a backup or the archive.",
     details="tag 175 (`cluster/schema/keys/take_back.py`)",
 )
+OPERATOR_COPIES: Final = Feature(
+    since=5,
+    summary="The audit record of an operator's write is copied to each account that it concerns and, if it affects "
+    "custody, to the region's trail.",
+    details="those trails, as the last field of a receipt and of a journal row; in the region's row, the time of the "
+    "upgrade",
+    fix="operators' writes in tenants' trails, and the search for custody changes",
+)
 CUSTODY: Final = Feature(
     since=5,
     summary="The region records changes to the custody of its keys, can require a quorum's approval for them, and has "

@@ -196,6 +196,8 @@ class Receipt(Part, frozen=True):
     resources: tuple[str, ...] = ()  # ARNs of the keys and roles that it was authorised for or created.
     unique_ids: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()  # Of the users, roles and groups named, by ARN.
     era: Annotated[int, Since(4)] = 0  # The `ClockRecord.era` of `time`.
+    trails: Annotated[tuple[str, ...], Since(5)] = ()
+    """The accounts that get a copy of the record even if they own none of `resources`. "" is the region's trail."""
 
 
 class Outcome(Part, frozen=True):

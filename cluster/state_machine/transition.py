@@ -90,6 +90,8 @@ class Transition:
     known_subject: Subject | None = None  # Caches `subject`.
     authorised: list[str] = field(default_factory=list)  # The resources that were authorised, for the journal.
     unique_ids: dict[str, str] = field(default_factory=dict)  # Of the users, roles and groups named, for the journal.
+    concerned: set[str] = field(default_factory=set)
+    """The accounts that an operator's write concerns. Each gets a copy of its audit record."""
 
     def __post_init__(self) -> None:
         if self.version >= features.ROW_CHARGES.since:

@@ -120,7 +120,8 @@ def link(text: bytes) -> str:
 
 def _event(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict[str, Any]:
     event = _envelope(record, writer)
-    event["userIdentity"] = _region(record.account) if record.is_region else user_identity(record)
+    is_regions_own = record.is_region and not record.shared_by
+    event["userIdentity"] = _region(record.account) if is_regions_own else user_identity(record)
     event["requestParameters"] = parameters = _parameters(record)
     event["responseElements"] = _response(record)
     event["additionalEventData"] = _additional(record, writer, previous)
@@ -202,7 +203,8 @@ def _region(account: str) -> dict[str, str]:
 
 def event_id(record: AuditRecord, writer: CloudTrailWriter) -> str:
     """Returns the `eventID`: the write's event id, or one derived from the record. Stable across redeliveries."""
-    if record.event and record.shared_by:
+    # The region's copy keeps the id, so that a reader of all trails counts the write once.
+    if record.event and record.shared_by and record.account:
         return uuid_text(sha256(_COPY_LABEL + record.event + record.account.encode()).digest()[:UUID_BYTES])
     if record.event:
         return uuid_text(record.event)

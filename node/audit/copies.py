@@ -1,4 +1,4 @@
-"""Rate limit on the records of one account's rejected calls that are copied to the resource owner's audit trail.
+"""Copies of audit records for other accounts' trails: what they leave out, and the rate limit for rejected calls.
 
 Anyone who knows a key's ARN or a role's name can be denied access to it. Without a limit they could flood its owner's
 trail, and push the owner's own records out of retention.
@@ -7,11 +7,44 @@ trail, and push the owner's own records out of retention.
 from collections import Counter
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.audit.record import AuditRecord
+
 COPIES_MAX: Final = 100
 """Maximum copies per calling account, owner, process and `RefusalCounter` period (a minute). The rest are only counted.
 """
 KINDS_MAX: Final = 4_096
 """Maximum number of `OmittedCopy` counters. Beyond it, omitted copies are no longer counted per key or role."""
+_SHOWN_OF_REGION: Final = ("AccessKeyId", "Account")
+"""The response fields in a tenant's copy of the region's own write. The others describe nodes."""
+
+
+def tenants_copy(record: AuditRecord, account: str, number: int) -> AuditRecord:
+    """Returns the record of an operator's or the region's write for an account that the write concerns.
+
+    Lists of accounts keep only this one, so that a link doesn't reveal the region's other tenants.
+    """
+    names = OPERATIONS[record.operation].recorded if record.parameters else ()
+    parameters = tuple(
+        [one for one in value if one == account] if value and name.endswith("accounts") else value
+        for name, value in zip(names, record.parameters, strict=True)
+    )
+    shown = record.shown
+    if record.is_region and shown:
+        shown = {name: shown[name] for name in _SHOWN_OF_REGION if name in shown}
+    return replace(
+        record,
+        account=account,
+        number=number,
+        access_key_id="",
+        parameters=parameters,
+        shown=shown,
+        shared_by=record.account or REGION_ACCOUNT,
+        shared_number=record.number,
+    )
 
 
 class OmittedCopy(NamedTuple):

@@ -101,7 +101,7 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     """The caller, or None for the account's root."""
     shared_by: str = ""
     """The caller's account if this is the resource owner's copy of a record, or else empty. In a copy, `shared_number`
-    is the `number` of the original in the caller's trail."""
+    is the `number` of the original in the caller's trail. The region's copy of a custody change has no `account`."""
     shared_number: int = 0
     version: int = 1
     """The record's format version.

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resources import is_resource, owner_of
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.schema.audit.journal import ChangeRecord
+from keycluster.cluster.schema.audit.journal import REGION_TRAIL, ChangeRecord
 from keycluster.cluster.schema.commands import Caller, Receipt, decode_command, web_identity_caller
 from keycluster.cluster.schema.iam.identities import USER_KEY_PREFIX, IdentityKind
 from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
@@ -20,7 +20,7 @@ from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, Unkn
 from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.node.audit import writes
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails, CallResult
-from keycluster.node.audit.copies import CopyLimit, OmittedCopy
+from keycluster.node.audit.copies import CopyLimit, OmittedCopy, tenants_copy
 from keycluster.node.audit.key_uses import USES, KeyUses
 from keycluster.node.audit.record import (
     BACKING_KEY,
@@ -115,7 +115,8 @@ class AuditRecorder:
         elif operation in _CHANGING:
             record = _written(record, answer, caller, details)
             receipt = details.receipt
-            self._put_all(record, _with(key, dict.fromkeys(receipt.resources, BOTH) if receipt else {}, resources))
+            resources = _with(key, dict.fromkeys(receipt.resources, BOTH) if receipt else {}, resources)
+            self._put_all(record, resources, receipt.trails if receipt and not record.repeat_of else ())
         # The hot path: one key, owned by the caller.
         elif len(resources) == 1 and key in resources and f":{account}:" in key:
             self._put(record, account)
@@ -193,7 +194,7 @@ class AuditRecorder:
             caller=self._recorded(caller) if caller.identity else None,
         )
         resources = change.resources or filter(is_resource, (change.key, declared.cost(body).assumed_role))
-        self._put_all(record, dict.fromkeys(resources, BOTH))
+        self._put_all(record, dict.fromkeys(resources, BOTH), change.trails)
 
     def note_region_event(self, name: str, *, event: bytes, time: int, shown: dict[str, Any]) -> None:
         """Records a region-wide event that has no command. `shown` becomes its `responseElements`."""
@@ -235,13 +236,13 @@ class AuditRecorder:
         usual: dict[str, Any] = {"time": now, "request_id": "", "access_key_id": "", "origin": RequestOrigin()}
         return AuditRecord(account, self._next(account), operation=operation, version=VERSION, **usual | fields)
 
-    def _put_all(self, record: AuditRecord, resources: Resources) -> None:
-        """Spools the caller's record, and a copy for each other account that owns one of the resources."""
+    def _put_all(self, record: AuditRecord, resources: Resources, trails: tuple[str, ...] = ()) -> None:
+        """Spools the caller's record, and a copy for each other account that owns a resource or is in `trails`."""
         guest = record.account
         listed = [
             arn for arn, audience in resources.items() if audience is not Audience.OWNER or owner_of(arn) == guest
         ]
-        is_shared = any(owner_of(arn) != guest for arn in listed)
+        is_shared = any(trails) or any(owner_of(arn) != guest for arn in listed)
         own = _listing(record, listed, guest, record.denial)
         own = self._put(replace(own, shared_number=record.number) if is_shared else own, guest)
         owned: dict[str, list[str]] = {}
@@ -261,6 +262,11 @@ class AuditRecorder:
                 shared_number=record.number,
             )
             self._put(copy, guest)
+        for trail in trails:
+            if trail == REGION_TRAIL:
+                self._put(replace(own, account=trail, number=self._next(trail), shared_by=guest), guest)
+            elif trail not in owned:
+                self._put(tenants_copy(own, trail, self._next(trail)), guest)
 
     def _put(self, record: AuditRecord, charged: str) -> AuditRecord:
         """Spools a record, truncated if necessary, and returns it. Its size counts against the account `charged`."""

@@ -26,8 +26,8 @@ _PARTITION = "aws"
 
 def user_identity(record: AuditRecord) -> dict[str, Any]:
     """Returns the `userIdentity` for the record of a caller's request."""
-    caller, account = record.caller, record.account
-    if record.shared_by:
+    caller, account = record.caller, record.account or record.shared_by
+    if record.shared_by and record.account:  # The region's copy names the operator's access key, like the original.
         principal_id = record.shared_by if caller is None else _principal_id(caller)
         return {"type": "AWSAccount", "principalId": principal_id, "accountId": record.shared_by}
     is_counted = caller is None and not record.access_key_id and record.version > 1  # Counts cover any principal.

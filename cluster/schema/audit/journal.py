@@ -9,6 +9,11 @@ from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import Since
 
+REGION_TRAIL: Final = ""
+"""Stands for an account in the audit records that belong to the region itself."""
+REGION_ACCOUNT: Final = "000000000000"
+"""The account id in the names of those records' files."""
+
 
 class ChangeRecord(Record, frozen=True):
     """A committed write in the journal. The row stays until the write's audit record is on a node's disk."""
@@ -25,6 +30,8 @@ class ChangeRecord(Record, frozen=True):
     unique_ids: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()
     """A copy of `Receipt.unique_ids`."""
     era: Annotated[int, Since(4)] = 0
+    trails: Annotated[tuple[str, ...], Since(5)] = ()
+    """A copy of `Receipt.trails`."""
 
 
 def load_change(state: StateReader, event_id: bytes) -> ChangeRecord | None:

@@ -38,6 +38,8 @@ class RegionRecord(Record, frozen=True):
     contested_timeline: Annotated[str, Since(5)] = ""
     """A timeline in which the region has found writes that aren't its own, until an operator acknowledges that."""
     known_timeline: Annotated[str, Since(5)] = ""  # The newest one that the region has left, or has warned of.
+    copies_since: Annotated[ClusterTime, Since(5)] = ClusterTime(0)
+    """The time since which operators' custody changes are copied to the region's trail. 0 if they always were."""
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

@@ -8,12 +8,14 @@ from hashlib import sha256
 from typing import Final
 
 from keycluster.cluster import features
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.authorisation.resources import is_resource
-from keycluster.cluster.schema.audit.journal import ChangeRecord, ForgetChanges
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT, REGION_TRAIL, ChangeRecord, ForgetChanges
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, Outcome, Receipt
 from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.schema.region.restore import RestoreRegion
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import MILLISECOND, ClusterTime, LogIndex
 from keycluster.cluster.wire.errors import ValidationException
@@ -59,9 +61,26 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
     unique_ids = (
         tuple(sorted(transition.unique_ids.items())) if transition.version >= features.REPLAY_BY_UNIQUE_ID.since else ()
     )
-    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids, transition.clock.era)
+    era, trails = transition.clock.era, _trails(transition, command)
+    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids, era, trails)
     store(transition.state, Table.CHANGES, event, change)
-    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids, change.era)
+    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids, era, trails)
+
+
+def _trails(transition: Transition, command: Command) -> tuple[str, ...]:
+    """Returns the trails besides the caller's that get the write's audit record.
+
+    `apply` decides this, because the rows that name the accounts may be gone by the time the record is written.
+    """
+    if transition.version < features.OPERATOR_COPIES.since:
+        return ()
+    trails = set(filter(ACCOUNT_PATTERN.fullmatch, transition.concerned))  # An ARN's owner may be `aws`, or empty.
+    if isinstance(command.body, RestoreRegion):  # It stores its access key like a founding, without a transition.
+        trails.add(command.body.access_key.account)
+    if COMMANDS[type(command.body)].custody:
+        trails.add(REGION_TRAIL)
+    # The files of an account with the region's number would have the same names as the region's.
+    return tuple(sorted(trails - {command.caller.account, REGION_ACCOUNT}))
 
 
 def _is_audited(command: Command, response: bytes) -> bool:

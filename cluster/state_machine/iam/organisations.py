@@ -38,6 +38,7 @@ def remove_account(transition: Transition, body: RemoveAccountFromOrganisation) 
 
 def put_membership(transition: Transition, account: AccountId, membership: MembershipRecord | None) -> None:
     """Sets the account's organisation, or with None removes it from the one it is in."""
+    transition.concerned.add(account)
     if membership is None:
         transition.state.delete(Table.ORGANISATION_ACCOUNTS, account_row(account))
     else:

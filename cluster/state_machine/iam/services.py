@@ -63,6 +63,7 @@ def register_service(transition: Transition, body: RegisterService) -> ServiceRe
         raise AlreadyExistsException(f"Account {body.account} is that of {other}")
     if len(state.scan(Table.SERVICES, limit=SERVICES_MAX)) >= SERVICES_MAX:
         raise LimitExceededException(f"A region has at most {SERVICES_MAX:,} services")
+    transition.concerned.add(body.account)
     service = ServiceRecord(body.name, body.account, transition.now)
     store(state, Table.SERVICES, body.name.encode(), service)
     store(state, Table.SERVICE_ACCOUNTS, body.account.encode(), ServiceAccountRecord(body.name))

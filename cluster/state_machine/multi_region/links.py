@@ -64,6 +64,7 @@ def offer_link(transition: Transition, body: OfferRegionLink) -> None:
     _check_keys(body.keys)
     transition.check_sealed(body.private_keys_sealed, "private key")
     link = LinkRecord(region, LinkState.OFFERED, accounts, body.keys, body.private_keys_sealed, transition.now)
+    transition.concerned.update(link.accounts)
     put_link(transition.state, link)
 
 
@@ -75,6 +76,7 @@ def accept_link(transition: Transition, body: AcceptRegionLink) -> None:
     link = load_link(transition.state, region)
     if link is None:
         raise NotFoundException(f"This region has no offer for {region} yet: run `keycluster region link offer` first")
+    transition.concerned.update(link.accounts)
     if link.peer is not None:
         if (link.peer.region_id, link.peer.keys) != (peer.region_id, peer.keys):
             raise ConflictException(f"The link to {region} has other keys: remove it, and link the regions again")
@@ -96,11 +98,14 @@ def update_link(transition: Transition, body: UpdateRegionLink) -> None:
     accounts = _checked_accounts(tuple({*link.accounts, *added} - {*removed}))
     addresses = link.addresses if body.addresses is None else body.addresses
     _check_addresses(addresses)
+    transition.concerned.update(added, removed, accounts if addresses != link.addresses else ())
     put_link(transition.state, replace(link, accounts=accounts, addresses=addresses))
 
 
 def remove_link(transition: Transition, body: RemoveRegionLink) -> None:
-    transition.state.delete(Table.LINKS, link_row(_existing(transition, body.peer_region).region))
+    link = _existing(transition, body.peer_region)
+    transition.concerned.update(link.accounts)
+    transition.state.delete(Table.LINKS, link_row(link.region))
     transition.state.delete(Table.COMPARISONS, link_row(body.peer_region))
 
 
@@ -111,6 +116,7 @@ def confirm_link(transition: Transition, body: ConfirmRegionLink) -> None:
     # The link or some of its accounts may have been removed since the backup.
     if transition.region.held_before and not body.before_applications:
         raise ConflictException("Confirm the restore first, with `keycluster confirm-restore`")
+    transition.concerned.update(link.accounts)
     if link.state is LinkState.HELD:
         note_resumed(transition.state, transition.now)
     _start_incarnation(transition, replace(link, is_restoring=True))

@@ -36,6 +36,7 @@ def create_access_key(transition: Transition, body: CreateAccessKey | RecoverAcc
         raise AlreadyExistsException("The command's access key id is taken")
     if body.access_key.operator:
         _count_operators(transition, 1)
+    transition.concerned.add(body.access_key.account)
     return store_access_key(transition.state, transition.now, body.access_key)
 
 
@@ -61,6 +62,7 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
     access_key = load_access_key(transition.state, body.access_key_id)
     if access_key is None:
         raise NotFoundException(f"There is no access key {body.access_key_id}")
+    transition.concerned.add(access_key.account)
     if access_key.expires:
         session_rows.revoke_session(transition, access_key)
     elif access_key.identity:

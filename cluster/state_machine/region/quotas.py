@@ -13,6 +13,7 @@ def set_account_quota(transition: Transition, body: SetAccountQuota) -> admin.Ac
     check_field(ACCOUNT_PATTERN.fullmatch(body.account) is not None, "account")
     for most in (body.keys_max, body.aliases_max, body.bytes_max):
         check_field(most is None or 0 <= most < 2**53, "quota")
+    transition.concerned.add(body.account)
     return quotas.as_response(body.account, quotas.set_quota(transition.state, body))
 
 

@@ -37,6 +37,8 @@ def raise_version(state: StateWriter, version: int) -> None:
         for since in (features.SESSION_REVOCATION.since, features.SESSION_TOKEN_REVOCATION.since)
     ):
         session_rows.begin_migration(state)
+    if region.version < features.OPERATOR_COPIES.since <= version and clock and clock.time != region.founded:
+        region = replace(region, copies_since=clock.time)
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
     if region.version < features.REGION_ID.since <= version:
         region = replace(region, region_id=_new_region_id(state, region))

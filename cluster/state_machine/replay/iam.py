@@ -62,6 +62,8 @@ class Change(NamedTuple):
     resource: str | None
     """The ARN of the key, alias or IAM resource that it changes."""
     make: Callable[[Transition], object]
+    accounts: tuple[str, ...] = ()
+    """The accounts that it concerns besides the owner of `resource`, for the audit trail."""
 
 
 def find_holder(state: StateReader, account: AccountId, noun: str, reference: str) -> Holder | None:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
+from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
 from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
@@ -107,6 +108,7 @@ def replay_revocation(transition: Transition, body: ReplayRevocation) -> admin.R
         return admin.ReplayRevocationResponse(changed=False)
     change.make(transition)
     transition.authorised.append(change.resource or "")  # The owner of a key or role gets a copy of the record.
+    transition.concerned.update((owner_of(change.resource or ""), *change.accounts))
     return admin.ReplayRevocationResponse(changed=True, resource=change.resource)
 
 
@@ -416,16 +418,19 @@ class _Replay:
         return None if make is None else Change(arn, make)
 
     def remove_link(self) -> Change | None:
-        if load_link(self.state, self.body.target) is None:
+        link = load_link(self.state, self.body.target)
+        if link is None:
             return None
-        return Change(None, lambda transition: transition.state.delete(Table.LINKS, link_row(self.body.target)))
+        return Change(
+            None, lambda transition: transition.state.delete(Table.LINKS, link_row(link.region)), link.accounts
+        )
 
     def remove_link_account(self) -> Change | None:
         link = load_link(self.state, self.body.target)
         if link is None or not link.allows(self.body.name):
             return None
         narrowed = replace(link, accounts=tuple(account for account in link.accounts if account != self.body.name))
-        return Change(None, lambda transition: put_link(transition.state, narrowed))
+        return Change(None, lambda transition: put_link(transition.state, narrowed), (self.body.name,))
 
     def drop_replica(self) -> Change | None:
         """Drops the region even if the key doesn't list it: a linked region may report it as a member later."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire import trail
 from keycluster.node.audit.digests.signing_key import fingerprint_of, to_pem
 from keycluster.node.audit.lookup_messages import Verify
@@ -17,7 +18,6 @@ from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit_tools.checking.removal_notes import check_notes, notes_in
 from keycluster.node.audit_tools.checking.report import Finding, Report
 from keycluster.node.audit_tools.checking.trail import check_trail, first_day, is_before
-from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.sources import DIGESTS, RECORDS, ROOT, Source
 
 FINDINGS_MAX: Final = 100

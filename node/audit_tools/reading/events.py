@@ -196,6 +196,11 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
         return self.user_identity.type == "AWSAccount"
 
     @property
+    def is_regions_copy(self) -> bool:
+        """Whether this is the region's copy of an operator's custody change. It has the original's event id."""
+        return not self.recipient_account_id and bool(self.user_identity.access_key_id)
+
+    @property
     def is_console_read(self) -> bool:
         """Whether the web console read metadata. Any client can claim to be it, so no use of a key ever counts,
         nor another account's call."""

@@ -37,8 +37,8 @@ INACTIVE_KEY_TEXT: Final = (
     "counted, in the operators' trail."
 )
 OPERATORS_TEXT: Final = (
-    "An operator's changes to an access key, such as DeactivateAccessKey, are only in the operator's own trail, and "
-    "don't name the key's user."
+    "An operator's changes to an access key, such as DeactivateAccessKey, don't name the key's user. Those before "
+    "region version 5 are only in the operator's own trail."
 )
 
 

@@ -5,13 +5,12 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, Reporter, list_files
 from keycluster.node.audit_tools.reading.query import Query, search
 from keycluster.node.audit_tools.reading.sources import Source
 
-REGION_ACCOUNT: Final = "000000000000"
-"""The account whose directory holds the region's own events."""
 RESPONSE_DELAY: Final = timedelta(milliseconds=100)
 """Assumed delay between a write and its response, for records that have only the time of the response."""
 

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.schema.region.clock import follows_restore
 from keycluster.node.audit_tools.checking.coverage import Coverage
 from keycluster.node.audit_tools.reading.catalogue import EVENT_NAMES, WRITES
@@ -25,7 +26,6 @@ from keycluster.node.audit_tools.reading.files import (
     read_each,
 )
 from keycluster.node.audit_tools.reading.query import Query, search
-from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.sources import Source
 
 
@@ -158,7 +158,8 @@ def _is_write(event: Event, since: datetime) -> bool:
     if event.error_code or (operation not in WRITES and operation in EVENT_NAMES):
         return False
     is_dry_run = asked is not None and bool(asked.dry_run)
-    return event.write_time >= since and not (event.is_copy or event.chain.repeat_of or is_dry_run)
+    is_copy = event.is_copy or event.is_regions_copy
+    return event.write_time >= since and not (is_copy or event.chain.repeat_of or is_dry_run)
 
 
 def _record(event: Event, text: bytes, *, is_signed: bool) -> WriteRecord:

@@ -83,7 +83,8 @@ def test_allowed_in_its_own_account(node, name: str) -> None:
     prepared = CALLS[name](Scene(node))
     call = node.call(caller if operation.is_signed else anonymous_caller(SOURCE), name, **prepared.request)
     assert call.code == FAILS_ANYWAY.get(name, ""), call.answer.error
-    assert call.records.keys() == {OWNER}
+    if operation.plane is not Plane.OPERATOR or call.records[OWNER]["readOnly"]:  # Else see test_operator_copies.py.
+        assert call.records.keys() == {OWNER}
     record = call.records[OWNER]
     assert sorted(arns(record)) == sorted({*prepared.resources, *created_by(node, call)})
     check_form(name, prepared, call)

@@ -5,11 +5,13 @@ from keycluster.cluster.schema.audit.journal import ChangeRecord, ForgetChanges
 from keycluster.cluster.schema.commands import decode_command
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.region.access_keys import CreateAccessKey
 from keycluster.cluster.schema.region.clock import Tick
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.audit.journal import FORGOTTEN_MAX, event_of
 from keycluster.cluster.types import MILLISECOND
 from keycluster.cluster.versions import KNOWN
-from tests.support.key_machine import KeyMachine
+from tests.support.key_machine import KeyMachine, new_access_key
 
 ID = b"i" * 16
 
@@ -39,6 +41,17 @@ def test_change_is_kept_until_it_is_forgotten() -> None:
     assert change.key.endswith(key.key_id)
     machine.ok(ForgetChanges((event, bytes(16))), caller=machine.region_speaks)
     assert changes(machine).keys() == before
+
+
+def test_copies_begin_with_their_region_version() -> None:
+    machine, tenant = KeyMachine(), "444455556666"
+    machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    machine.pass_time(60)
+    assert machine.apply(CreateAccessKey(new_access_key("AKIA" + "A" * 16, tenant))).receipt.trails == ()
+    machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
+    assert load_region(machine.state).copies_since == machine.time
+    assert machine.apply(CreateAccessKey(new_access_key("AKIA" + "B" * 16, tenant))).receipt.trails == ("", tenant)
+    assert load_region(upgraded().state).copies_since == 0
 
 
 def test_journal_rows_are_adjacent_in_time_order() -> None:

@@ -18,12 +18,14 @@ from keycluster.cluster.schema.iam.users import DeleteUser, UpdateUser
 from keycluster.cluster.schema.keys.aliases import CreateAlias, alias_row
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.multi_region.links import LinkKeys, LinkRecord, LinkState
 from keycluster.cluster.schema.multi_region.replicas import DropReplica
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.schema.region.rotation import Renewal, load_rotation
 from keycluster.cluster.schema.replay.revocations import Revocation
+from keycluster.cluster.state_machine.multi_region.links import put_link
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
 from keycluster.node.operations.handlers.replay.revocations import with_narrowed_policy
@@ -91,6 +93,24 @@ def test_an_alias_whose_key_is_lost_is_deleted_and_none_crosses_accounts():
     assert changes(machine, replace(move, value="created-after-the-backup"))
     assert machine.key(old).aliases == ()
     assert machine.state.get(Table.ALIASES, alias_row(ACCOUNT, "alias/app")) is None
+
+
+def test_a_revocation_is_recorded_for_the_accounts_that_it_changes():
+    machine = IdentityMachine()
+    machine.ok(CreateAlias("alias/app", machine.create_key(caller=machine.other).key_id), caller=machine.other)
+    machine.ok(AddAccountToOrganisation(OTHER_ACCOUNT, "o-old", ""))
+    restore(machine)
+    for region in ("near", "far"):
+        put_link(machine.state, LinkRecord(region, LinkState.OFFERED, (OTHER_ACCOUNT,), LinkKeys(b"", b""), b"", 0))
+    for body in (
+        revocation(Revocation.SET_ALIAS, "alias/app", account=OTHER_ACCOUNT),
+        revocation(Revocation.SET_ORGANISATION, OTHER_ACCOUNT),
+        revocation(Revocation.DEACTIVATE_ACCESS_KEY, machine.other.access_key_id),
+        revocation(Revocation.REMOVE_LINK_ACCOUNT, "near", name=OTHER_ACCOUNT),
+        revocation(Revocation.REMOVE_LINK, "far"),
+    ):
+        assert machine.apply(body).receipt.trails == ("", OTHER_ACCOUNT), body.kind
+        assert machine.apply(body).receipt.trails == ("",)
 
 
 def test_an_account_gets_its_last_organisation():

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
-from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT, find_restores
+from keycluster.node.audit_tools.reading.restores import find_restores
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.usage import count_usage
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, moment

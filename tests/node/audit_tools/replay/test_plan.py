@@ -5,9 +5,9 @@ from hashlib import sha256
 
 import pytest
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit_tools.checking.coverage import Coverage
 from keycluster.node.audit_tools.reading.files import list_files
-from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.replay.lost_material import find_lost_material
 from keycluster.node.audit_tools.replay.plan import MARGIN, Status, plan_replay

@@ -1,0 +1,109 @@
+"""An operator's write is also recorded for the accounts that it concerns and, if it affects custody, for the region."""
+
+import json
+
+import pytest
+
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT, REGION_TRAIL, load_change
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import AUDITED_WRITES, CUSTODY_EVENTS, OPERATIONS
+from keycluster.cluster.schema.region.access_keys import RecoverAccessKey
+from keycluster.node.audit_tools.reading.events import decode_event
+from keycluster.node.audit_tools.reading.files import DATED
+from keycluster.node.audit_tools.replay.writes import _is_write
+from tests.support.identity_machine import IdentityMachine
+from tests.support.key_machine import new_access_key
+from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, audited_node
+from tests.support.node.audit.calls import CALLS, Scene
+
+pytestmark = pytest.mark.slow
+
+REGION_WIDE = {
+    "AcknowledgeFork",
+    "ConfirmRestore",
+    "ConfirmTime",
+    "CreateBackup",
+    "DeletePublicAddress",
+    "DeregisterIssuer",
+    "IssueJoinToken",
+    "RecordBackup",
+    "RegisterIssuer",
+    "ReleaseKeyMaterial",
+    "RemoveNode",
+    "RenewAuthorities",
+    "RevokeJoinToken",
+    "RotateDomainKey",
+    "SetPublicAddress",
+    "SetQuorum",
+    "SetRecoveryKey",
+    "SetVoters",
+    "StopArchive",
+    "SubmitApprovals",
+    "TransferLeadership",
+}
+"""The writes that concern no particular account. Other handlers must add to `Transition.concerned`, or write a key."""
+NEED_ANOTHER_REGION = {"DropReplica", "ReadmitReplica", "ReplayRevocation"}
+"""The first two write a key, like PromoteReplica. For the last, see state_machine/replay/test_revocations.py."""
+WRITES = {name for name, one in OPERATIONS.items() if one.plane is Plane.OPERATOR and name in AUDITED_WRITES}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with audited_node(tmp_path_factory.mktemp("region")) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def operator(node):
+    return node.caller(node.ask(node.operator, "CreateAccessKey", Account=THIRD, Operator=True)["AccessKeyId"])
+
+
+def decoded(records):
+    return {account: decode_event(json.dumps(record).encode()) for account, record in records.items()}
+
+
+def test_every_custody_operation_has_a_command():
+    """Only `apply` asks for the region's copy."""
+    assert {name for name, one in OPERATIONS.items() if one.custody} <= CUSTODY_EVENTS
+
+
+@pytest.mark.parametrize("name", sorted(WRITES - REGION_WIDE - NEED_ANOTHER_REGION))
+def test_the_tenant_gets_a_copy(node, operator, name):
+    request = CALLS[name](Scene(node)).request
+    call = node.call(operator, name, **request)
+    tenant = call.response.get("Account") or request.get("Account", OWNER)
+    for records in (call.records, call.from_journal):
+        assert records.keys() == {THIRD, tenant} | ({REGION_TRAIL} if name in CUSTODY_EVENTS else set())
+        assert records[tenant]["sharedEventID"] == records[THIRD]["sharedEventID"] == records[THIRD]["eventID"]
+        assert operator.access_key_id not in json.dumps(records[tenant])
+        assert [account for account, event in decoded(records).items() if _is_write(event, DATED)] == [THIRD]
+    assert call.records[tenant]["eventID"] == call.from_journal[tenant]["eventID"]
+    assert {account for account, _ in call.charges} == {THIRD}
+
+
+def test_the_regions_copy_is_the_same_event(node, operator):
+    call = node.call(operator, "IssueJoinToken", **CALLS["IssueJoinToken"](Scene(node)).request)
+    assert call.records.keys() == {THIRD, REGION_TRAIL}
+    assert call.records[REGION_TRAIL]["userIdentity"] == call.records[THIRD]["userIdentity"]
+    assert call.records[REGION_TRAIL]["eventID"] == call.records[THIRD]["eventID"]
+
+
+def test_a_link_reveals_no_other_tenant(node, operator):
+    for call in (
+        node.call(operator, "OfferRegionLink", PeerRegion="shared", Accounts=[OWNER, GUEST]),
+        node.call(operator, "UpdateRegionLink", PeerRegion="shared", AddAccounts=[OWNER], RemoveAccounts=[GUEST]),
+    ):
+        for records in (call.records, call.from_journal):
+            assert GUEST not in json.dumps(records[OWNER])
+            assert OWNER not in json.dumps(records[GUEST])
+            assert GUEST in json.dumps(records[GUEST]["requestParameters"])
+
+
+def test_a_key_that_was_recovered_on_a_node_is_in_its_accounts_trail(node):
+    machine, new = IdentityMachine(), new_access_key("AKIARECOVERED0000000", GUEST)
+    event = machine.apply(RecoverAccessKey(new), caller=machine.region_speaks).receipt.event
+    node.trail.note_change(event, load_change(machine.state, event))
+    records = node.take()
+    assert records[GUEST]["responseElements"] == {"accessKeyId": new.access_key_id, "account": GUEST}
+    assert records[GUEST]["userIdentity"]["accountId"] == REGION_ACCOUNT
+    assert [account for account, one in decoded(records).items() if _is_write(one, DATED)] == [REGION_TRAIL]
