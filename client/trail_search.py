@@ -12,7 +12,6 @@ from msgspec.structs import asdict, replace
 from keycluster.client.operations import Operations
 from keycluster.cluster.wire.errors import UnsupportedOperationException
 from keycluster.cluster.wire.trail import (
-    SEARCH_VERSION,
     CallerEvents,
     EventCount,
     LookupEventsRequest,
@@ -21,6 +20,9 @@ from keycluster.cluster.wire.trail import (
 )
 
 EVENTS_PER_CALL: Final = 200
+EXTENDED_FILTERS_VERSION: Final = 2
+CUSTODY_VERSION: Final = 3
+"""The first values of `search_version` with each ability."""
 
 
 @dataclass(slots=True)
@@ -33,6 +35,8 @@ class SearchResult:
     unreadable_files: int = 0
     older_node: str = ""
     """A node that returned a page without extending the filters, because it runs an older release."""
+    node_without_custody: str = ""
+    """A node that returned a page, and whose release doesn't add the region's custody changes for an operator."""
 
     def add(self, page: LookupEventsResponse) -> None:
         self.events += page.events
@@ -79,7 +83,11 @@ async def search_trail(
     while True:
         paging = {"max_results": int(min(EVENTS_PER_CALL, count)), "next_token": token}
         page = await client_at(result.last.node).lookup_events(**asdict(request) | paging)
-        if page.search_version < SEARCH_VERSION:
+        if page.search_version < CUSTODY_VERSION:
+            result.node_without_custody = page.node
+            if request.custody_only:
+                raise _unsupported(page, "search for custody changes")
+        if page.search_version < EXTENDED_FILTERS_VERSION:
             page = _from_older_node(page, request)
             if "alias/" in (request.key or "").lower() or (request.principal and not request.own_calls_only):
                 result.older_node = page.node
@@ -90,6 +98,12 @@ async def search_trail(
             return result
 
 
+def _unsupported(page: LookupEventsResponse, ability: str) -> UnsupportedOperationException:
+    return UnsupportedOperationException(
+        f"Node {page.node} runs an older release, which can't {ability}. Try again when all nodes are upgraded."
+    )
+
+
 def _from_older_node(page: LookupEventsResponse, request: LookupEventsRequest) -> LookupEventsResponse:
     """Such a node drops the request's unknown fields without an error."""
     for is_used, ability in (
@@ -98,9 +112,7 @@ def _from_older_node(page: LookupEventsResponse, request: LookupEventsRequest) -
         (request.group_by_caller, "group calls by caller"),
     ):
         if is_used:
-            raise UnsupportedOperationException(
-                f"Node {page.node} runs an older release, which can't {ability}. Try again when all nodes are upgraded."
-            )
+            raise _unsupported(page, ability)
     note = (
         f"Node {page.node} runs an older release: it hides no reads, and doesn't report calls that were only counted."
     )

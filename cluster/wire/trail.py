@@ -10,7 +10,7 @@ from keycluster.cluster.wire.constraints import Length, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 CONSOLE_USER_AGENT: Final = "keycluster-console"
-SEARCH_VERSION: Final = 2
+SEARCH_VERSION: Final = 3
 """This release's `LookupEventsResponse.search_version`."""
 TIME_MAX: Final = 253_370_764_800
 """The latest time in a request: the start of the year 9999."""
@@ -46,6 +46,8 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     result: FilterText | None = None
     """`success`, `error`, or an error code such as `AccessDenied`."""
     writes_only: bool | None = None
+    custody_only: bool | None = None
+    """Searches only the region's custody changes, whoever made them. Needs an operator's access key."""
     hide_console_reads: bool | None = None
     """Leaves out the successful reads of metadata whose client claimed to be this account's web console."""
     start_time: UnixSeconds | None = None
@@ -143,7 +145,8 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """On the last page: the start of the trail's first day, if the search reaches back further."""
     search_version: int = 1
     """A node with version 1, of release 0.3.0, ignores `resource`, `writes_only`, `hide_console_reads` and
-    `group_by_caller`, extends no filter, and reports no omissions."""
+    `group_by_caller`, extends no filter, and reports no omissions. One with version 2 ignores `custody_only`, and
+    searches only an operator's own account."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):

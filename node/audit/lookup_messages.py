@@ -38,6 +38,12 @@ class Search(Message, frozen=True):
     """The ARN of the key that the request's alias points to, if the account has that alias."""
     is_caller_known: bool = False
     """Whether the account has the access key, user or role that the request's `principal` names."""
+    adds_custody: bool = False
+    """Whether to search the custody changes in the region's trail too. Only for operators."""
+    custody_since: float = 0.0
+    """The time before which operators' custody changes weren't copied to the region's trail. It may be infinite."""
+    is_scoped: bool = False
+    """Whether the caller's scope has limited the search to custody changes, although it didn't ask for that."""
 
 
 class CountUsage(Message, frozen=True):

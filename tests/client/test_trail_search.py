@@ -12,7 +12,7 @@ from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsRespo
 
 def search(**fields):
     """Only the second of three pages comes from the older node."""
-    new = {"events": (), "node": "new", "search_version": 2}
+    new = {"events": (), "node": "new", "search_version": 3}
     pages = [new | {"next_token": "a"}, {"events": (), "node": "old", "next_token": "b"}, new]
 
     async def lookup_events(**_fields):
@@ -23,7 +23,9 @@ def search(**fields):
     )
 
 
-@pytest.mark.parametrize("fields", [{"resource": "user/a"}, {"writes_only": True}, {"group_by_caller": True}])
+@pytest.mark.parametrize(
+    "fields", [{"resource": "user/a"}, {"writes_only": True}, {"group_by_caller": True}, {"custody_only": True}]
+)
 def test_an_ignored_field_is_an_error(fields):
     with pytest.raises(errors.UnsupportedOperationException, match="Node old runs an older release"):
         search(**fields)

@@ -8,7 +8,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from keycluster import errors
+from keycluster import Credentials, errors
 from keycluster.cli.main import main
 from tests.support.policy_region import allow
 from tests.support.region.delivered_events import all_events, delivered
@@ -144,7 +144,7 @@ def test_only_an_unknown_caller_is_an_omission(site):
     account.user("idle")
     for principal, count in (("user/idle", 0), (account.root.access_key_id, 0), (other.root.access_key_id, 1)):
         page = account.client.lookup_events(principal=principal, operation="Sign", own_calls_only=True)
-        assert (len(page.omissions), page.search_version) == (count, 2)
+        assert (len(page.omissions), page.search_version) == (count, 3)
 
 
 @pytest.fixture
@@ -171,3 +171,31 @@ def test_commands_report_the_same_through_the_api_as_on_files(site, damaged, tmp
     assert main(["audit", "usage", "--dir", str(tmp_path), "--json"]) == 1
     assert main(["audit", "query", "--dir", str(tmp_path), "--json"]) == 1
     assert "aren't delivered yet" in capsys.readouterr().err
+
+
+def test_operators_find_the_custody_changes_of_all_accounts(site, used):
+    (tenant, _), operator = used, site.operator.client
+
+    def credentials(key):
+        return Credentials(key.access_key_id, key.secret_access_key)
+
+    thief = credentials(operator.create_access_key(account="666666666666", operator=True))
+    account = tenant.client.create_key().key_metadata.aws_account_id
+    daily = credentials(operator.create_scoped_access_key(account=account, scope="daily"))
+    planted = site.client(thief).create_access_key(account=account).access_key_id
+    for client in (operator, site.client(daily)):
+        for custody_only in (True, None):
+            (event,) = delivered(operator, client, principal=thief.access_key_id, custody_only=custody_only)
+            assert planted in event.cloud_trail_event
+        assert client.lookup_events(custody_only=True).omissions == ()
+    assert [one.principal for one in delivered(operator, tenant.client, resource=planted)] == ["666666666666"]
+    assert all_events(tenant.client, principal=thief.access_key_id) == []
+    with pytest.raises(errors.AccessDeniedException):
+        tenant.client.lookup_events(custody_only=True)
+
+    # The scope `daily` can't read the calls of the account that its key is in.
+    page = site.client(daily).lookup_events(operation="Encrypt")
+    assert page.events == ()
+    assert "scope" in page.omissions[0]
+    with pytest.raises(ClientError, match="scope daily"):
+        cloudtrail(site, daily).lookup_events()

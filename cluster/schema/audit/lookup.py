@@ -3,7 +3,7 @@
 from typing import Final
 
 from keycluster.cluster.schema.declaration import read
-from keycluster.cluster.schema.operation import native_operation
+from keycluster.cluster.schema.operation import Scope, native_operation
 
 DECLARATIONS: Final = (
     read(
@@ -11,6 +11,7 @@ DECLARATIONS: Final = (
             "LookupEvents",
             "Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's.",
             action="cloudtrail:LookupEvents",
+            scopes=(Scope.DAILY,),  # The handler limits it to custody changes.
         ),
         recorded=(
             "key",

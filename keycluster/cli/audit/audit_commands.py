@@ -66,6 +66,12 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--operation", type=word, metavar="NAME", help="an operation, such as Decrypt, kms:Decrypt or 'iam:Put*'"
     )
     which.add_argument("--writes", action="store_true", help="match only write operations")
+    which.add_argument(
+        "--custody",
+        action="store_true",
+        help="match only changes to the custody of the region's keys, such as new nodes, root keys and recovery keys, "
+        "whoever made them. Needs an operator's access key, or the trail's files",
+    )
     which.add_argument("--error", type=word, metavar="CODE", help="an error code, such as AccessDenied")
     which.add_argument("--refused", action="store_true", help="match only calls that failed, with any error")
     which.add_argument("--succeeded", action="store_true", help="match only calls that succeeded")
@@ -143,6 +149,8 @@ def _request(options: argparse.Namespace) -> "LookupEventsRequest":
             raise CommandFailed(f"--{option}: {error}", status=MISTAKEN) from None
     if options.writes and options.operation and filters.operations_named(options.operation).isdisjoint(WRITES):
         raise CommandFailed(f"--writes: {options.operation} is not a write", status=MISTAKEN)
+    if options.custody:
+        _check_custody(options)
     if options.begin and options.end and options.begin >= options.end:
         raise CommandFailed("--since is after --until", status=MISTAKEN)
     start = options.begin and options.begin.timestamp()
@@ -155,11 +163,22 @@ def _request(options: argparse.Namespace) -> "LookupEventsRequest":
         operation=options.operation,
         result=options.error or ("error" if options.refused else "success" if options.succeeded else None),
         writes_only=options.writes or None,
+        custody_only=options.custody or None,
         hide_console_reads=options.hide_console_reads or None,
         group_by_caller=options.by_caller or None,
         start_time=None if start is None else float(min(max(start, 0), TIME_MAX)),
         end_time=None if end is None else float(min(max(end, 0), TIME_MAX)),
     )
+
+
+def _check_custody(options: argparse.Namespace) -> None:
+    from keycluster.cluster.schema.operations import CUSTODY_EVENTS
+    from keycluster.node.audit_tools.reading.filters import operations_named
+
+    if options.operation and operations_named(options.operation).isdisjoint(CUSTODY_EVENTS):
+        raise CommandFailed(f"--custody: {options.operation} doesn't affect custody", status=MISTAKEN)
+    if options.refused or options.error:
+        raise CommandFailed("--custody finds only calls that succeeded: use --operation instead", status=MISTAKEN)
 
 
 def _notes(options: argparse.Namespace, outcome: "Outcome", limit: int | None, *, is_table: bool) -> Iterator[str]:
@@ -170,12 +189,15 @@ def _notes(options: argparse.Namespace, outcome: "Outcome", limit: int | None, *
     if options.hide_console_reads:
         yield "reads of metadata that claim to be the console's are hidden; any client of the account can claim that"
     yield from (f"incomplete: {omission}" for omission in result.omissions)
-    if result.last.trail_start is not None and options.begin is not None:
+    if result.last.trail_start is not None and (options.begin is not None or options.custody):
         yield f"the trail has no records before {_time(result.last.trail_start)[:10]}"
     if outcome.has_more:
         yield f"there are more than {limit:,} {'callers' if options.by_caller else 'records'}; see --limit"
     if not options.places:
-        yield "this is the account's trail in one region, without the last minutes' calls that aren't delivered yet"
+        searched = (
+            "these are one region's custody changes" if options.custody else "this is the account's trail in one region"
+        )
+        yield f"{searched}, without the last minutes' calls that aren't delivered yet"
 
 
 def _record_printer() -> Callable[[bytes], None]:

@@ -15,6 +15,7 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.progress import file_progress
 from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, readings
 from keycluster.client.trail_search import SearchResult, search_trail
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse, TrailEvent
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
 from keycluster.node.audit_tools.reading.counted import CountedCalls
@@ -22,7 +23,8 @@ from keycluster.node.audit_tools.reading.files import DATED, TrailFile, list_fil
 from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name, short_name
 from keycluster.node.audit_tools.reading.links import ExtendedQuery, Links, needs_links
 from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
-from keycluster.node.audit_tools.reading.requests import describe, query_of
+from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, query_of
+from keycluster.node.audit_tools.reading.sources import ROOT
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -51,6 +53,7 @@ def search_files(
             files = list_files(sources, period=query.period, listed=listed)
         start = None if request.start_time is None else _later_start(sources, files, query.period.begin)
         counted = CountedCalls(query)
+        accounts = _accounts_in(sources) if query.custody else ()
         with readings(len(files), prints=print_record is not None) as reading:
             found = search(
                 files, query, newest_first=not options.oldest_first, reporter=reading, on_content=counted.add_file
@@ -69,9 +72,16 @@ def search_files(
     if files:
         extended.is_caller_known |= bool(first)
         extended.check_reach(accounts={file.account for file in files}, regions={file.region for file in files})
+    if query.custody and REGION_ACCOUNT not in accounts:
+        extended.omissions.append(f"The region's own trail, of account {REGION_ACCOUNT}, isn't among these files.")
     omissions = (*extended.omissions, *counted.omissions)
     result.last = LookupEventsResponse(events=(), notes=tuple(extended.notes), omissions=omissions, trail_start=start)
     return Outcome(result, has_more, unreadable | reading.unreadable)
+
+
+def _accounts_in(sources: "Sequence[Source]") -> set[str]:
+    with listing():
+        return {folder.split("/")[-2] for source in sources for folder in source.folders([ROOT])}
 
 
 def _later_start(sources: "Sequence[Source]", in_period: Sequence[TrailFile], begin: datetime) -> float | None:
@@ -144,6 +154,9 @@ def search_region(
             return await search_trail(lambda _node: client, request, count=count, on_page=take)
 
     result = with_client(options, act)
+    if (node := result.node_without_custody) and asks_for_custody(request):
+        text = f"Node {node} runs an older release. Custody changes by the region or by other accounts are missing."
+        result.last = replace(result.last, omissions=(*result.last.omissions, text))
     result.events = list(islice(reversed(events) if options.oldest_first else events, limit))
     if print_record is not None:
         for event in result.events:

@@ -1,10 +1,17 @@
 """Lists one account's files in one region, newest first."""
 
+import heapq
 from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime
+from itertools import groupby
+from typing import Final
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.files import DATED, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, Source, Span
+
+_OF_REGION: Final = "@"
+"""Ends the tail of a file in the region's trail."""
 
 
 class AccountFiles:
@@ -50,6 +57,29 @@ class AccountFiles:
         for inner in sorted(self.source.folders([folder]), reverse=reverse):
             if first[: len(inner)] <= inner <= last:
                 yield from [inner] if depth == 1 else self._days(inner, depth - 1, first, last, reverse=reverse)
+
+
+class OperatorFiles(AccountFiles):
+    """An operator's account's files, merged with the region's. `names_by_day` and `start` cover only the account."""
+
+    def __init__(self, source: Source, region: str, account: str) -> None:
+        super().__init__(source, region, account)
+        self._regions = AccountFiles(source, region, REGION_ACCOUNT)
+
+    def named(self, tail: str) -> TrailFile | None:
+        return self._regions.named(tail.removesuffix(_OF_REGION)) if tail.endswith(_OF_REGION) else super().named(tail)
+
+    def tail(self, file: TrailFile) -> str:
+        return super().tail(file) if file.account == self.account else self._regions.tail(file) + _OF_REGION
+
+    def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
+        own, regions = filter(None, super().by_day(first, last)), filter(None, self._regions.by_day(first, last))
+        for _, days in groupby(heapq.merge(own, regions, key=_day_of, reverse=True), key=_day_of):
+            yield sorted((file for day in days for file in day), key=self.tail, reverse=True)
+
+
+def _day_of(files: list[TrailFile]) -> date:
+    return files[0].newest.date()
 
 
 def _path(day: date) -> str:

@@ -7,6 +7,7 @@ If the filters need links (`reading/links.py`), the first pages are empty until 
 """
 
 import heapq
+import math
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,6 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from keycluster.cluster.schema.operations import CUSTODY_EVENTS
 from keycluster.cluster.wire.trail import EventCount, LookupEventsResponse
 from keycluster.node.audit.lookup_messages import Search, SearchPage
 from keycluster.node.audit_tools.lookup.account_files import AccountFiles
@@ -28,11 +30,11 @@ from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITE
 from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.events import Event, SeenEvents, decode_event, is_plain
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile
-from keycluster.node.audit_tools.reading.filters import check_key_name
+from keycluster.node.audit_tools.reading.filters import check_key_name, operations_named
 from keycluster.node.audit_tools.reading.links import ExtendedQuery, needs_links
 from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.query import NEVER, Query, QueryFilter
-from keycluster.node.audit_tools.reading.requests import describe, moment_of, query_of
+from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, moment_of, query_of
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
 
 PAGE_BYTES_MAX: Final = 400_000
@@ -50,6 +52,9 @@ LINK_PAGES_MAX: Final = 300
 """The pages that a search spends on finding links, about two minutes. Then it continues with those that it has."""
 LINKS_UNFINISHED_TEXT: Final = (
     "Older sessions, alias changes and renames may be missing: the node hasn't read the whole trail yet. Search again."
+)
+SCOPED_TEXT: Final = (
+    "Only successful custody changes were searched: this access key's scope doesn't allow reading an account's trail."
 )
 _SPAN_S: Final = int(FILE_SPAN.total_seconds())
 
@@ -121,15 +126,33 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
     finally:
         files.source.expect(())
     extended.is_caller_known |= search.is_caller_known or cursor.has_matched or _has_matches(found.response)
-    extended.check_reach(accounts=(files.account,), regions=(files.region,))
+    if not query.custody:  # Custody changes aren't limited to an account.
+        extended.check_reach(accounts=(files.account,), regions=(files.region,))
     start = None if found.cursor else files.start()
     response = replace(
         found.response,
         notes=tuple(extended.notes),
-        omissions=(*extended.omissions, *counted.omissions),
+        omissions=(*extended.omissions, *counted.omissions, *_custody_omissions(search, query)),
         trail_start=start.timestamp() if start is not None and query.period.begin < start else None,
     )
     return SearchPage(response, found.cursor)
+
+
+def _custody_omissions(search: Search, query: Query) -> Iterator[str]:
+    names_only_custody = bool(query.operation) and operations_named(query.operation) <= CUSTODY_EVENTS
+    if search.is_scoped and (not names_only_custody or query.refused or query.error):
+        yield SCOPED_TEXT
+    since = search.custody_since
+    if (search.request.start_time or 0) < since and asks_for_custody(search.request):
+        when = (
+            "until the region's upgrade is complete"
+            if since == math.inf
+            else f"before the region's upgrade at {moment_of(math.ceil(since)):%Y-%m-%d %H:%M:%S} UTC"
+        )
+        yield (
+            f"Custody changes may be missing {when}. Search the files of all accounts, with "
+            "`keycluster audit query PLACE --custody`."
+        )
 
 
 def _has_matches(response: LookupEventsResponse) -> bool:
@@ -179,7 +202,7 @@ class _Page:
         self._cursor = cursor
         self._effort = effort
         self._opener = _Opener(caches.files, effort)
-        self._reader = _Reader(self._opener, wanted, cursor.returned[0])
+        self._reader = _Reader(self._opener, wanted, cursor.returned[0], files.account)
         self._counted = counted
         self._counted_filter = QueryFilter(counted.query)
         self._listed = cursor.listed
@@ -190,10 +213,10 @@ class _Page:
     def _list(self) -> Iterator[TrailFile]:
         listed = self._files.named(self._listed) if self._listed else None
         last = moment_of(self._wanted.last + _SPAN_S) if listed is None else listed.newest
-        first = moment_of(self._wanted.first)
+        first, after = moment_of(self._wanted.first), "" if listed is None else self._listed
         for day in self._files.by_day(first.date(), last.date()):
             self._effort.work += LISTING_WORK
-            new = [file for file in day if first <= file.newest and (listed is None or file.name < listed.name)]
+            new = [file for file in day if first <= file.newest and (not after or self._files.tail(file) < after)]
             self._files.source.expect(
                 file.name for file in new if self._may_match(file) or self._may_have_counted(file)
             )
@@ -202,7 +225,7 @@ class _Page:
     def _take_next(self, file: TrailFile) -> str:
         """Returns the file's tail. A search takes each file once, so this also adds up its counted calls."""
         if self._may_have_counted(file):
-            reader = _Reader(self._opener, self._counted_filter, NEVER)
+            reader = _Reader(self._opener, self._counted_filter, NEVER, self._files.account)
             for second, matches in reader.matches(file, lambda: self._wanted.first):
                 for match in matches:
                     self._counted.add(match.event, second)
@@ -216,7 +239,8 @@ class _Page:
         return summary.may_match(wanted or self._wanted)
 
     def _may_have_counted(self, file: TrailFile) -> bool:
-        return self._counted.are_possible and self._may_match(file, self._counted_filter)
+        is_own = file.account == self._files.account
+        return is_own and self._counted.are_possible and self._may_match(file, self._counted_filter)
 
     def _next_bound(self) -> int:
         """Returns the latest time that a record in a file that hasn't been considered can have, or -1."""
@@ -308,7 +332,8 @@ class _Page:
         """Returns times, each with a number of matching records and of errors among them."""
         wanted, summary = self._wanted, self._summaries.get(file)
         is_inside = summary is not None and wanted.first <= summary.oldest and file.newest.timestamp() < wanted.last + 1
-        if summary is not None and is_inside and wanted.is_unfiltered and interval % 60 == 0:
+        counts_all = wanted.is_unfiltered and file.account == self._files.account
+        if summary is not None and is_inside and counts_all and interval % 60 == 0:
             shown = (
                 (start, count - reads * wanted.hides_console_reads, errors)
                 for start, count, errors, reads in summary.minutes
@@ -378,7 +403,8 @@ class _Opener:
 class _Reader:
     """Finds one filter's matches in files, up to the second `last`."""
 
-    def __init__(self, opener: _Opener, wanted: QueryFilter, last: int) -> None:
+    def __init__(self, opener: _Opener, wanted: QueryFilter, last: int, account: str) -> None:
+        self._account = account
         self._opener = opener
         self._wanted = wanted
         self._last = last
@@ -393,11 +419,18 @@ class _Reader:
                 for second in sorted(self._seconds_in(split), reverse=True):
                     if second < earliest():
                         break
-                    yield from ((second, matches) for matches in self._matches_at(split, second))
+                    yield from ((second, self._visible(file, some)) for some in self._matches_at(split, second))
         except FileNotFoundError:  # Retention has deleted it.
             return
         except (DamagedFile, FileTooLarge):
             self._opener.unreadable.add(file.name)
+
+    def _visible(self, file: TrailFile, matches: list[_Match]) -> list[_Match]:
+        """Of the region's trail, an operator's search adds only the custody changes that its own trail lacks."""
+        if file.account == self._account:
+            return matches
+        changes = (one for one in matches if one.event.is_custody_change)
+        return [one for one in changes if one.event.user_identity.account_id != self._account]
 
     def _seconds_in(self, split: SplitFile) -> list[int]:
         last = min(self._wanted.last, self._last)

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.errors import (
     InvalidLookupAttributesException,
     KMSInternalException,
@@ -35,7 +36,7 @@ from keycluster.node.audit.lookup_messages import (
     Verify,
 )
 from keycluster.node.audit_tools.lookup import file_cache, link_index, summaries
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles, OperatorFiles
 from keycluster.node.audit_tools.lookup.file_cache import FileCache
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import Caches, search_page
@@ -147,7 +148,8 @@ class Worker:
     def _search(self, task: Task, search: Search) -> Reply:
         if self._memory_bytes < TWO_FILES_BYTES:
             self._summarising.clear()  # Frees the file that is being summarised. Finished summaries are kept.
-        files = AccountFiles(self._open(task.store), task.region, search.account)
+        kind = OperatorFiles if search.adds_custody and search.account != REGION_ACCOUNT else AccountFiles
+        files = kind(self._open(task.store), task.region, search.account)
         page = search_page(files, self._caches, search, seconds=task.seconds)
         if all(account != search.account for account, _ in self._summarising):
             self._summarising.append((search.account, self._summarise(files)))

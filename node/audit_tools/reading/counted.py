@@ -23,7 +23,7 @@ class CountedCalls:
     def __init__(self, query: Query, total: int = 0) -> None:
         self.total = total
         is_for_one_event = any(name == "EventId" for name, _ in query.attributes)
-        self.are_possible = not (query.succeeded or is_for_one_event)
+        self.are_possible = not (query.succeeded or query.custody or is_for_one_event)
         end = min(query.period.end, ALWAYS.end - RECORDED_WITHIN) + RECORDED_WITHIN
         self.query = Query(Period(query.period.begin, end), operation=REFUSALS, error=query.error)
         """Selects the records for `add`."""

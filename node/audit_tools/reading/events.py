@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from keycluster.cluster.schema.operation import Plane
-from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.operations import CUSTODY_EVENTS, OPERATIONS
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.audit.cloudtrail import event_at
 from keycluster.node.audit_tools.reading.catalogue import (
@@ -199,6 +199,13 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     def is_regions_copy(self) -> bool:
         """Whether this is the region's copy of an operator's custody change. It has the original's event id."""
         return not self.recipient_account_id and bool(self.user_identity.access_key_id)
+
+    @property
+    def is_custody_change(self) -> bool:
+        """Whether this records a write that affected custody, and isn't a tenant's copy."""
+        is_dry_run = self.request_parameters is not None and self.request_parameters.dry_run
+        had_no_effect = self.error_code or self.chain.repeat_of or is_dry_run
+        return self.operation in CUSTODY_EVENTS and not (had_no_effect or self.is_copy)
 
     @property
     def is_console_read(self) -> bool:

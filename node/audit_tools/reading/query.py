@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Raw
 
+from keycluster.cluster.schema.operations import CUSTODY_EVENTS
 from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_NAME, RESOURCE_TYPE, flag, last_part
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import (
@@ -80,6 +81,8 @@ class Query:
     caller_ids: frozenset[str] = frozenset()
     resource_ids: frozenset[str] = frozenset()
     """Unique ids that also count as `caller`, and as `resource`."""
+    custody: bool = False
+    """Match only custody changes."""
 
     @property
     def words(self) -> list[bytes]:
@@ -99,6 +102,8 @@ class QueryFilter:
         self._operations = _parsed(_all_operations_named, question.operation)
         if question.writes:
             self._operations = WRITES if self._operations is None else self._operations & WRITES
+        if question.custody:
+            self._operations = CUSTODY_EVENTS if self._operations is None else self._operations & CUSTODY_EVENTS
         self._errors = _parsed(error_codes_named, question.error)
         self._caller = _caller_filter(question.caller) if question.caller else None
         self._resource = resource_named(question.resource) if question.resource else None
@@ -185,6 +190,7 @@ class QueryFilter:
         question = self._question
         return (
             (self._operations is None or event.operation in self._operations)
+            and (not question.custody or event.is_custody_change)
             and (self._errors is None or event.error_code in self._errors)
             and (not question.refused or event.error_code != "")
             and not (question.succeeded and event.error_code)

@@ -4,6 +4,7 @@ import math
 from datetime import UTC, datetime
 from typing import Final
 
+from keycluster.cluster.schema.operations import CUSTODY_EVENTS
 from keycluster.cluster.wire.trail import EventResource, LookupEventsRequest, TrailEvent
 from keycluster.node.audit_tools.reading.attributes import flag
 from keycluster.node.audit_tools.reading.catalogue import WRITES
@@ -40,6 +41,7 @@ def query_of(request: LookupEventsRequest) -> Query:
         succeeded=result == SUCCESS,
         error="" if result in (SUCCESS, ERROR) else request.result or "",
         writes=bool(request.writes_only),
+        custody=bool(request.custody_only),
         hides_console_reads=bool(request.hide_console_reads),
         attributes=tuple((one.attribute_key, one.attribute_value) for one in request.lookup_attributes or ()),
     )
@@ -53,6 +55,20 @@ def query_of(request: LookupEventsRequest) -> Query:
     if query.operation and operations_named(query.operation).isdisjoint(WRITES) and query.writes:
         raise NeverMatches(f"{query.operation} is not a write")
     return query
+
+
+def asks_for_custody(request: LookupEventsRequest) -> bool:
+    """Whether the request selects events by their operation, and some of those may be custody changes.
+
+    A search for a key or an IAM resource doesn't count: it is about one account.
+    """
+    if request.custody_only:
+        return True
+    if request.key or request.resource:
+        return False
+    if request.operation:
+        return not operations_named(request.operation).isdisjoint(CUSTODY_EVENTS)
+    return bool(request.writes_only)
 
 
 def describe(event: Event, second: int, text: bytes) -> TrailEvent:

@@ -2,8 +2,11 @@
 
 The account is always the caller's, and never comes from the request or a page token. Helper processes read the files
 (`node/audit/lookup_service.py`). A handler runs again with their result, so permissions are checked before and after.
+
+An operator's native search also covers the custody changes in the region's trail. The scope `daily` gets only those.
 """
 
+import math
 from functools import cache, partial
 from hashlib import sha256
 from typing import Final, TypeVar
@@ -11,14 +14,18 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.identities import load_role, load_user
 from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import trail
 from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
     InvalidEventCategoryException,
     InvalidLookupAttributesException,
     InvalidMarkerException,
@@ -61,16 +68,34 @@ DAMAGED_TEXT: Final = (
 
 def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail.LookupEventsResponse:
     call.authorise()
+    if request.custody_only and not _is_operator(call):
+        raise AccessDeniedException("Only an operator's access key may search the region's custody changes.")
     _check(request, results_max=RESULTS_MAX, attributes_max=ATTRIBUTES_MAX)
     if request.group_by_caller and request.interval_seconds:
         raise InvalidLookupAttributesException("GroupByCaller and IntervalSeconds can't be combined.")
     page, aliases = _page(call, request, needs_all_files=False), cache(partial(_alias_of, call))
 
     def labelled(event: trail.TrailEvent) -> trail.TrailEvent:
-        return event if event.alias or not event.key else replace(event, alias=aliases(event.key))
+        if event.alias or not event.key or call.caller.scope:
+            return event
+        return replace(event, alias=aliases(event.key))
 
     callers = tuple(replace(group, latest=labelled(group.latest)) for group in page.callers)
     return replace(page, events=tuple(map(labelled, page.events)), callers=callers, search_version=trail.SEARCH_VERSION)
+
+
+def _is_operator(call: Invocation) -> bool:
+    access_key = load_access_key(call.node.view, call.caller.access_key_id)
+    return access_key is not None and (access_key.operator or bool(access_key.scope))
+
+
+def _custody_since(region: RegionRecord) -> float:
+    """Returns the time before which the region's trail may lack operators' custody changes, in Unix seconds."""
+    if region.version < features.OPERATOR_COPIES.since:
+        return math.inf
+    if 0 < region.backup_time <= region.copies_since:  # The lost region may have kept its version until the restore.
+        return max(region.copies_since, region.held_before, region.resumed_at) / SECOND
+    return region.copies_since / SECOND
 
 
 def _alias_of(call: Invocation, arn: str) -> str | None:
@@ -103,6 +128,10 @@ def _has_caller(call: Invocation, text: str) -> bool:
 def aws_lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> AwsLookupEventsResponse:
     """Handles the AWS API's request. Its response has no field for a warning, so a partial trail is an error."""
     call.authorise()
+    if call.caller.scope:
+        raise AccessDeniedException(
+            f"This access key has the scope {call.caller.scope}, which allows only `keycluster audit query --custody`"
+        )
     request = trail.LookupEventsRequest(**{name: getattr(request, name) for name in AWS_FIELDS})
     _check(request, results_max=AWS_RESULTS_MAX, attributes_max=1)
     page = _page(call, request, needs_all_files=True)
@@ -142,15 +171,35 @@ def _page(call: Invocation, request: trail.LookupEventsRequest, *, needs_all_fil
     listing = Listing(call.operation.name, call.caller, sha256(filters).hexdigest())
     node, _, cursor = _position(call, listing, request.next_token).partition(" ")
     request = replace(request, next_token=None, max_results=request.max_results or RESULTS_DEFAULT)
-    now, alias_key = call.node.now() / SECOND, _key_of_alias(call, request.key) if request.key else ""
-    is_caller_known = _has_caller(call, request.principal) if request.principal else False
-    search = Search(call.caller.account, request, cursor, node, needs_all_files, now, alias_key, is_caller_known)
-    page = read_trail(call, search, SearchPage)
+    search = Search(call.caller.account, request, cursor, node, needs_all_files, call.node.now() / SECOND)
+    page = read_trail(call, _for_caller(call, search), SearchPage)
     if not page.cursor:
         return page.response
     position = f"{page.response.node if page.response.own_files_only else ''} {page.cursor}"
     token = give(call.node.keyring, call.node.region_record.generation, listing, position)
     return replace(page.response, next_token=token)
+
+
+def _for_caller(call: Invocation, search: Search) -> Search:
+    """Chooses the trails that the caller searches, and adds what the state knows about the filters."""
+    request, since = search.request, _custody_since(call.node.region_record)
+    if request.custody_only or call.caller.scope:
+        return replace(
+            search,
+            account=REGION_ACCOUNT,
+            request=replace(request, custody_only=True),
+            is_caller_known=True,  # These records name the access keys of all accounts.
+            custody_since=since,
+            is_scoped=not request.custody_only,
+        )
+    if not search.needs_all_files and _is_operator(call):  # As in AWS, the AWS API searches one account.
+        # Until the upgrade, an older node may get the next page's token, and it can't continue in two trails.
+        search = replace(search, adds_custody=since < math.inf, custody_since=since)
+    return replace(
+        search,
+        alias_key=_key_of_alias(call, request.key) if request.key else "",
+        is_caller_known=_has_caller(call, request.principal) if request.principal else False,
+    )
 
 
 def _position(call: Invocation, listing: Listing, token: str | None) -> str:

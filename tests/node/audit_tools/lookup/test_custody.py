@@ -1,0 +1,93 @@
+"""An operator's search finds each custody change once, and says if it can't."""
+
+import json
+import math
+
+import pytest
+from msgspec.structs import replace
+
+from keycluster.cli.main import main
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
+from keycluster.cluster.wire.trail import LookupEventsRequest
+from keycluster.node.audit.lookup_messages import Search
+from keycluster.node.audit_tools.lookup import pages
+from keycluster.node.audit_tools.lookup.account_files import OperatorFiles
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.simulations.benchmarks.trail_search import deliver
+from tests.support.node.audit_tools.lookup.searches import summarised
+from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
+
+UPGRADE = moment("2026-12-17T00:00").timestamp()
+
+
+def write(number, time, operation, **fields):
+    return record(number, time, operation, event=bytes([number]) * 16, is_applied=True, version=2, **fields)
+
+
+@pytest.fixture
+def trail(tmp_path):
+    own = write(1, "2026-12-18T10:00:01", "SetRecoveryKey")
+    thiefs = write(2, "2026-12-18T10:00:02", "IssueJoinToken", account=OTHER)
+    records = (
+        own,
+        thiefs,
+        *(replace(one, account="", shared_by=one.account) for one in (own, thiefs)),
+        write(3, "2026-12-19T10:00", "AdmitNode", account="", is_region=True),
+        write(4, "2026-12-19T11:00", "ActivateDomainKey", account="", is_region=True),
+        record(5, "2026-12-19T12:00", "RefusedRequests", account="", error="UnrecognizedClientException", count=9),
+        record(6, "2026-12-20T10:00", "Decrypt"),
+        record(7, "2026-12-20T10:00", "StopArchive", account=OTHER, error="AccessDenied"),
+    )
+    for segment, one in enumerate(records):
+        deliver(tmp_path, [one], segment=segment)
+    return tmp_path
+
+
+def all_pages(trail, since=0.0, **fields):
+    source, cursor = DirectorySource(trail), ""
+    files, caches = OperatorFiles(source, "us-east-1", ACCOUNT), pages.Caches(summarised(source))
+    for _ in range(50):
+        search = Search(ACCOUNT, LookupEventsRequest(**fields), cursor, custody_since=since)
+        page = pages.search_page(files, caches, search, seconds=0)
+        yield page.response
+        if not (cursor := page.cursor):
+            return
+    raise AssertionError("the search doesn't end")
+
+
+@pytest.mark.parametrize("work", [0, pages.WORK_MIN])
+def test_an_operators_pages_merge_its_trail_with_the_custody_changes(trail, monkeypatch, work):
+    monkeypatch.setattr(pages, "WORK_MIN", work)
+    names = [one.event_name for page in all_pages(trail) for one in page.events]
+    assert names == ["Decrypt", "AdmitNode", "IssueJoinToken", "SetRecoveryKey"]
+    assert sum(one.events for page in all_pages(trail, interval_seconds=60) for one in page.counts) == 4
+    assert sum(one.events for page in all_pages(trail, group_by_caller=True) for one in page.callers) == 4
+
+
+@pytest.mark.parametrize(
+    ("since", "fields", "is_incomplete"),
+    [
+        (0.0, {"operation": "AdmitNode"}, False),
+        (math.inf, {"operation": "AdmitNode"}, True),
+        (UPGRADE, {"writes_only": True}, True),
+        (UPGRADE, {"custody_only": True}, True),
+        (UPGRADE, {"custody_only": True, "start_time": UPGRADE}, False),
+        (UPGRADE, {"operation": "Decrypt"}, False),
+    ],
+)
+def test_the_time_before_the_upgrade_is_an_omission(trail, since, fields, is_incomplete):
+    *_, last = all_pages(trail, since, **fields)
+    assert bool(last.omissions) is is_incomplete
+
+
+def test_files_show_each_change_once(trail, capsys):
+    command = ["audit", "query", str(trail), "--custody", "--json"]
+    assert main(command) == 0
+    printed = capsys.readouterr()
+    names = [json.loads(line)["eventName"] for line in printed.out.splitlines()]
+    assert names == ["AdmitNode", "IssueJoinToken", "SetRecoveryKey"]
+    assert "incomplete" not in printed.err
+    (trail / "AWSLogs" / REGION_ACCOUNT).rename(trail / "elsewhere")
+    assert main(command) == 0
+    assert "incomplete" in capsys.readouterr().err
+    assert main([*command, "--operation", "Decrypt"]) == main([*command, "--refused"]) == 2
