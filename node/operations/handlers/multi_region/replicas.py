@@ -151,7 +151,7 @@ def related_keys_page(
 def _settings(key: KeyRecord, other_region: str) -> admin.ReplicaSettings:
     policy = _STRING_OR_SPACE.sub(r"\1", key.policy or "")
     for region in (shared_of(key).region, other_region):
-        policy = policy.replace(f":{region}:", "::")
+        policy = re.sub(rf'("arn:[^:"]*:[^:"]*:){re.escape(region)}:', r"\1:", policy)
     return admin.ReplicaSettings(
         aliases=key.aliases,
         policy_sha256=sha256(policy.encode()).hexdigest(),
