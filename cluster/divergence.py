@@ -9,6 +9,10 @@ count them too, and only the follower has to keep any record. Three rules end a 
 - D3. If there is no majority and both stores pass, the follower stops.
 
 Until a majority confirms its digest, or it matches a leader's again, the follower doesn't serve.
+
+One difference needs no dispute:
+
+- D4. A follower stops if it has passed the index at which its leader recorded a rollback, and has recorded none there.
 """
 
 from collections.abc import Callable, Mapping
@@ -42,8 +46,12 @@ class _Dispute:
 class DivergenceCheck:
     """Compares this member's digests with the leader's, conducts its dispute, and responds to those of others."""
 
-    def __init__(self, core: RaftCore, digest_at: Callable[[LogIndex], bytes | None]) -> None:
+    def __init__(
+        self, core: RaftCore, digest_at: Callable[[LogIndex], bytes | None], rollback_index: Callable[[], LogIndex]
+    ) -> None:
         self._core = core
+        self._rollback_index = rollback_index
+        self._leaders_rollback = LogIndex(0)  # 0 once it is compared.
         self._digest_at = digest_at
         self._received: tuple[NodeId, LogIndex, bytes] | None = None  # Compared once this member has applied the index.
         self._verified = LogIndex(0)  # The applied index at which the last passed verification began.
@@ -73,8 +81,21 @@ class DivergenceCheck:
     def take_leaders_digest(self, leader: NodeId, index: LogIndex, digest: bytes) -> None:
         self._received = leader, index, digest
 
+    def take_leaders_rollback(self, index: LogIndex) -> None:
+        self._leaders_rollback = index
+
+    def _compare_rollback(self) -> None:
+        # D4. Voters that were rolled back use their lost terms again. A member that was away has other entries with
+        # the same terms and indexes, which Raft takes for matching. It never applies the rollback or the new domain
+        # key, so no digest of its state can be compared either, and it would serve the lost history for good.
+        if self._rollback_index() < self._leaders_rollback:
+            self.stop_reason = "this node has writes that the others lost in a rollback"
+        self._leaders_rollback = LogIndex(0)
+
     def compare(self, applied: LogIndex, now: Instant) -> None:
         """Opens or closes a dispute, once this member has applied the index of the leader's newest digest."""
+        if 0 < self._leaders_rollback <= applied:
+            self._compare_rollback()
         if self._received is None or self._received[1] > applied:
             return
         (leader, index, digest), self._received = self._received, None

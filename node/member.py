@@ -34,7 +34,7 @@ from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.schema.commands import Outcome, stamp
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.voids import load_voids
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
@@ -482,6 +482,7 @@ def _make_replica(config: NodeConfig, *, environment: Environment, stores: Store
         nonces=lambda: environment.entropy.random_bytes(NONCE_BYTES),
         stamp=stamp,
         digest_at=stores.state.digest_at,
+        rollback_index=lambda: LogIndex(0) if (region := load_region(view)) is None else region.rollback_index,
         was_skipped=lambda index: index in load_voids(view).skipped,
         witness=stores.log.witness,
         applied=view.applied_index,

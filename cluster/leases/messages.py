@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term, WallTime
+from keycluster.cluster.versions import Since
 
 NONCE_BYTES = 16
 DIGEST_BYTES_MAX = 64
@@ -49,6 +50,7 @@ class LeaseAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     # The index of `digest`, the leader's state digest, which the holder compares with its own.
     digest_index: IndexField
     digest: Digest
+    rollback_index: Annotated[IndexField, Since(5)] = LogIndex(0)  # The leader's `RegionRecord.rollback_index`.
 
 
 class AppliedReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=18):

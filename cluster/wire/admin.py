@@ -663,6 +663,8 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
     """The era of the restored region's own writes. It equals `era` before region version 4."""
     from_archive: bool = False
     """Whether the region was restored from its archive. Unlike a backup, that leaves no record in the old trail."""
+    is_rollback: bool = False
+    """Whether the region's nodes started from old disks, and nobody has restored it."""
 
 
 class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):

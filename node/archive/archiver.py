@@ -247,6 +247,7 @@ class Archiver:
         if fault is not None:
             return fault
         await self.destination.note_successor(archive)
+        await self.destination.note_abandoned_writes(archive)
         await self._check_encryption(archive, chain, self._checker.encryption_keys if is_leader else set())
         self._failure, self._check_at, self._rereads = None, now + CHECK_EVERY_S, False
         self._checked_snapshot = chain.snapshot.id

@@ -5,6 +5,7 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster import features
 from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed, ObjectTaken
@@ -126,6 +127,17 @@ class Destination:
             return  # An outdated state may not know the region's own newest timeline.
         if newest > max(current.timeline, region.known_timeline):
             await self.record(NoteFork(newest))
+
+    async def note_abandoned_writes(self, archive: ArchiveRecord) -> None:
+        """Makes the region warn of further writes in the timeline that its latest recovery has left.
+
+        The store may have been unreachable during the recovery, or the dropped nodes may have started again.
+        """
+        region = load_region(self._consensus.view)
+        if region is None or (left := region.abandoned) is None or not self.is_leader:
+            return
+        if later := await self.timeline(replace(archive, timeline=left.parent)).segments(beyond=left.index):
+            await self.record(NoteFork(left.parent, max(segment.last for segment in later)))
 
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
         """Whether a segment beyond the chain is anything but an unrecorded attempt to continue it with this log."""

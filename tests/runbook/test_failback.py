@@ -213,6 +213,7 @@ def test_a_second_replay_keeps_the_operators_repairs(sites):
     east, _, used, key = sites
     east.stop("n")
     old_disk = shutil.copytree(east.data, east.folder / "snapshot")
+    shutil.copytree(east.folder / "trail", east.folder / "rolled-back")
     east.start("n")
     east.call("tag_resource", key_id=key, tags=[Tag(tag_key="access", tag_value="open")])
     east.rotate(used)
@@ -223,7 +224,9 @@ def test_a_second_replay_keeps_the_operators_repairs(sites):
     east.run("access-key", "recover", *east.config("n"), "--save", "region.json")
     east.start("n")
     replay = ("region", "confirm-restore", "--trail", "trail", "--replay", "--accept-unsigned", "--yes")
-    east.run(*replay, "--no-confirm")
+    shown = east.run("region", "confirm-restore", "--trail", "rolled-back")
+    assert all(text in shown for text in ("none of the lost writes", "a replay may overwrite"))
+    assert "may overwrite" not in east.run(*replay, "--no-confirm")
     assert east.call("list_resource_tags", key_id=key).tags[0].tag_value == "open"
     east.call("tag_resource", key_id=key, tags=[Tag(tag_key="access", tag_value="blocked")])
     east.run(*replay)
@@ -247,8 +250,8 @@ def test_a_paused_region_does_not_wait_for_a_ping_to_doubt_its_comparison(sites)
 
 def test_policies_differ_by_their_content_and_not_by_their_layout(sites):
     east, west, key, _ = sites
-    for name, count in (("acme corp", 0), ("acmecorp", 1)):
-        for site, tenant, indent in ((east, "acme corp", None), (west, name, 2)):
+    for name, count in (("a:east:b c", 0), ("a:east:bc", 1), ("a:west:b c", 1)):
+        for site, tenant, indent in ((east, "a:east:b c", None), (west, name, 2)):
             values = {"kms:EncryptionContext:tenant": [tenant, "arn:aws:sqs:east:123456789012:queue"]}
             statement = {"Effect": "Allow", "Principal": {"AWS": "123456789012"}, "Action": "kms:*", "Resource": "*"}
             statements = [statement, statement | {"Effect": "Deny", "Condition": {"StringEquals": values}}]

@@ -136,6 +136,59 @@ def test_a_revocation_that_the_standby_missed_is_not_undone_unannounced(tmp_path
             assert "has writes that this region lacks" in " ".join(admin.at("b1").node_status().warnings)
 
 
+def test_a_survivor_warns_of_lost_writes_that_it_finds_only_later(tmp_path):
+    with StandbySites(tmp_path, ("a1", "b1")) as sites:
+
+        def write_at_the_old_site():
+            with sites.admin() as admin:
+                admin.create_key()
+                index = admin.node_status().applied_index
+                wait_for(lambda: (admin.node_status().backups.archive.archived_index or 0) >= index)
+            sites.kill("a1")
+
+        def acknowledge_at_the_survivor():
+            sites.start("b1")
+            with sites.admin() as admin:
+                wait_for(lambda: "region lacks" in " ".join(admin.node_status().warnings))
+                admin.acknowledge_fork()
+                admin.node_status(self_test=True)
+                wait_for(lambda: not admin.node_status().condition.is_testing)
+                assert "region lacks" not in " ".join(admin.node_status().warnings)
+            sites.stop("b1")
+
+        sites.found("a1", "b1")
+        sites.kill("b1")
+        write_at_the_old_site()
+        away = (tmp_path / "archive").rename(tmp_path / "away")
+        assert "not checked" in sites.run("region", "recover", *sites.config("b1"), "--yes")
+        away.rename(tmp_path / "archive")
+        acknowledge_at_the_survivor()
+        sites.start("a1")
+        write_at_the_old_site()
+        acknowledge_at_the_survivor()
+
+
+def test_a_rollback_is_not_confirmed_while_a_member_may_have_the_lost_writes(tmp_path):
+    with StandbySites(tmp_path, ("a1", "b1")) as sites:
+        sites.found("a1", "b1")
+        sites.stop("b1")
+        sites.stop("a1")
+        old_disk = shutil.copytree(tmp_path / "a1", tmp_path / "snapshot", ignore=sockets_in)
+        sites.start("a1")
+        with sites.admin() as admin:
+            admin.create_key()
+            wait_for(lambda: admin.node_status().backups.exposure.keys == 0)
+        sites.stop("a1")
+        shutil.rmtree(tmp_path / "a1")
+        old_disk.rename(tmp_path / "a1")
+        sites.endpoints = tmp_path / "new.json"
+        sites.run("access-key", "recover", *sites.config("a1"), "--save", "new.json")
+        sites.start("a1")
+        assert "not known to have been rolled back: b1" in sites.run("region", "confirm-restore", status=1)
+        sites.run("node", "remove", "b1", "--yes")
+        sites.run("region", "confirm-restore")
+
+
 def test_recover_reads_a_bucket_with_the_nodes_variables_and_proceeds_without_it(tmp_path, monkeypatch):
     without_proxies(monkeypatch)
     for name in [name for name in os.environ if name.startswith("AWS_")]:

@@ -142,6 +142,7 @@ class NoteFork(Body, frozen=True, tag=179):
     since: ClassVar[int] = features.ROLLBACK_DETECTION.since
 
     timeline: str
+    end: LogIndex = LogIndex(0)  # Its last index, if it is the timeline that a recovery has left.
 
 
 class AcknowledgeFork(Body, frozen=True, tag=177):

@@ -100,6 +100,9 @@ def stop_archive(transition: Transition, body: StopArchive) -> admin.StopArchive
 
 
 def note_fork(transition: Transition, body: NoteFork) -> None:
+    abandoned = transition.region.abandoned
+    if abandoned is not None and abandoned.parent == body.timeline and abandoned.index < body.end:
+        transition.region = replace(transition.region, abandoned=replace(abandoned, index=body.end))
     known = max(transition.region.known_timeline, body.timeline)
     transition.region = replace(transition.region, contested_timeline=body.timeline, known_timeline=known)
     store(transition.state, Table.REGION, ONLY_ROW, transition.region)
@@ -118,12 +121,17 @@ def discard_chain(transition: Transition, *, needs_timeline: bool = False) -> No
         _store(transition, replace(archive, timeline=timeline, epoch=transition.index, chain=None))
 
 
-def leave_timeline(transition: Transition, *, after: LogIndex) -> None:
-    """Makes the present timeline, if there is one, the parent of the next."""
+def leave_timeline(transition: Transition, *, after: LogIndex, keeps_watching: bool = False) -> None:
+    """Makes the present timeline, if there is one, the parent of the next.
+
+    With `keeps_watching`, the region will warn of that timeline's writes beyond `after`.
+    """
     archive = load_archive(transition.state)
     if transition.version >= features.TIMELINE_PARENTS.since and archive is not None and archive.timeline:
         known = max(transition.region.known_timeline, archive.timeline)  # Fast clocks may have named it.
-        transition.region = replace(transition.region, fork=TimelineFork(archive.timeline, after), known_timeline=known)
+        fork = TimelineFork(archive.timeline, after)
+        abandoned = fork if keeps_watching else transition.region.abandoned
+        transition.region = replace(transition.region, fork=fork, known_timeline=known, abandoned=abandoned)
         store(transition.state, Table.REGION, ONLY_ROW, transition.region)
 
 

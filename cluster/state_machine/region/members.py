@@ -216,7 +216,8 @@ def recover_region(transition: Transition, body: RecoverRegion) -> None:
     end_approvals(state)
     if transition.version >= features.JOIN_TOKEN_ISSUERS.since:
         delete_rows(state, Table.JOIN_TOKENS)
-    leave_timeline(transition, after=LogIndex(transition.index - 1))
+    # The entry before this command is the survivor's too: it begins its term.
+    leave_timeline(transition, after=LogIndex(transition.index - 2), keeps_watching=True)
     discard_chain(transition, needs_timeline=True)  # The archive may have other entries at the survivor's next indexes.
 
 

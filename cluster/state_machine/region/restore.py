@@ -30,7 +30,7 @@ from keycluster.cluster.state_machine.region.archive import OUTDATED, discard_ch
 from keycluster.cluster.state_machine.region.clock import held_for_a_day, held_until_confirmed
 from keycluster.cluster.state_machine.region.founding import check_first, store_first
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, ValidationException
 
@@ -65,7 +65,9 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
         delete_rows(state, table)
     if not body.keeps_public_address:  # After a restore drill it would send clients to the original region.
         delete_rows(state, Table.PUBLIC_ADDRESS)
-    transition.region = replace(transition.region, operators=transition.region.operators + 1, has_archive=False)
+    transition.region = replace(
+        transition.region, operators=transition.region.operators + 1, has_archive=False, rollback_index=LogIndex(0)
+    )
     _await_confirmation(transition, body.backup_time, from_archive=body.from_archive)
     store_first(state, transition.now, body.member, body.access_key)
 
@@ -74,7 +76,8 @@ def note_rollback(transition: Transition, body: NoteRollback) -> None:
     archive, region = load_archive(transition.state), transition.region
     if archive is None or archive.timeline != body.timeline:
         raise ConflictException(OUTDATED)
-    transition.region = replace(region, contested_timeline=body.timeline)  # A confirmation brings no lost key back.
+    # The timeline stays contested after the confirmation, which brings no lost key back.
+    transition.region = replace(region, contested_timeline=body.timeline, rollback_index=transition.index)
     leave_timeline(transition, after=body.after)
     discard_chain(transition, needs_timeline=True)
     delete_rows(transition.state, Table.JOIN_TOKENS)

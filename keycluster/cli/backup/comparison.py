@@ -3,14 +3,14 @@
 import argparse
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 import anyio
 
 from keycluster import KeyClient
-from keycluster.cli.backup.record_delivery import deliver_records
+from keycluster.cli.backup.record_delivery import deliver_records, recent_files
 from keycluster.cli.backup.replay_report import target_of
 from keycluster.cli.common.connection import client_for, endpoints_file, other_regions, read_region, run_calls
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
@@ -61,7 +61,7 @@ def compare(options: argparse.Namespace, output: Output) -> int:
             unchecked.extend(f"the revocations whose records node {node} hasn't delivered" for node in late)
             return sides
 
-    earlier_files = _recent_files(options.trail) if options.trail else set()
+    earlier_files = recent_files(options.trail) if options.trail else set()
     here, there = run_calls(read_both)
     differences = [dict(zip(DIFFERENCES, row, strict=True)) for row in _differences(here, there)]
     since, revocations = options.since, []
@@ -150,13 +150,6 @@ def _aspects(key: admin.RelatedKeyEntry | None) -> dict[str, str]:
         "aliases": " ".join(key.settings.aliases) or "-",
         "policy": key.settings.policy_sha256[:16],
     }
-
-
-def _recent_files(trail: Sequence[Path | Bucket]) -> set[str]:
-    with open_sources(trail) as sources:
-        return {
-            one.name for one in list_files(sources, period=Period(datetime.now(UTC) - timedelta(days=1), ALWAYS.end))
-        }
 
 
 def _revocations(

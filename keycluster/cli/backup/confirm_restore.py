@@ -3,7 +3,7 @@
 import argparse
 import sys
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from keycluster.node.audit_tools.replay.plan import Task
 
 CALLS_IN_FLIGHT: Final = 16
+MEMBER_S_MAX: Final = 5.0
 KEY_BYTES_MAX: Final = 65_536
 CONFIRMED: Final = "confirmed: access keys from before the restore work again; deletions resume in 24 hours"
 
@@ -110,15 +111,34 @@ def _run(options: argparse.Namespace, output: Output) -> int:
 
 def _confirm(options: argparse.Namespace) -> None:
     async def confirm(client: "KeyClient") -> list[str]:
-        links = (await client.node_status(timeout=options.timeout)).links or ()
+        status = await client.node_status(timeout=options.timeout)
+        if status.condition is not None and status.condition.release and (await client.describe_restore()).is_rollback:
+            await _check_all_rolled_back(client, [one.node_id for one in status.members if one.state == "active"])
         await client.confirm_restore(timeout=options.timeout)
-        return [link.peer_region for link in links if link.state in ("held", "syncing")]
+        return [link.peer_region for link in status.links if link.state in ("held", "syncing")]
 
     for peer in with_client(options, confirm):
         print(
             f"keycluster: warning: this region hasn't caught up with {peer}, and lacks the revocations made there. Run "
             f"`keycluster region link confirm {peer}` and `keycluster region compare`",
             file=sys.stderr,
+        )
+
+
+async def _check_all_rolled_back(client: "KeyClient", nodes: Sequence[str]) -> None:
+    """Raises CommandFailed. A member that returned later with the lost writes would make the rolled-back ones exit."""
+    from keycluster.cluster.wire.errors import KeyclusterError
+
+    absent = []
+    for node in nodes:
+        try:
+            await client.at(node).describe_restore(timeout=MEMBER_S_MAX)  # Only a node that has the rollback serves.
+        except (KeyclusterError, ValueError):  # The endpoints file may lack the node.
+            absent.append(node)
+    if absent:
+        raise CommandFailed(
+            f"nothing is confirmed, because these members are not known to have been rolled back: {', '.join(absent)}",
+            hint="start those that were, and run `keycluster node remove` for the others",
         )
 
 
@@ -165,7 +185,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 
 def _review(options: argparse.Namespace) -> "Review":
     """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
-    from keycluster.cli.backup.record_delivery import deliver_records
+    from keycluster.cli.backup.record_delivery import deliver_records, recent_files
     from keycluster.cli.backup.replay_report import Review
     from keycluster.cluster.schema.replay.revocations import ROOT_MANAGES
     from keycluster.node.audit_tools.checking.coverage import check_coverage, has_file_near
@@ -177,7 +197,9 @@ def _review(options: argparse.Namespace) -> "Review":
     backup_time, restore_time = _times(restore, options.since)
     keys = _public_keys(options, restore)
     # The plan spares what an operator has set since the restore, but only if the trail has those writes.
+    earlier_files = recent_files(options.trail)
     late = with_client(options, deliver_records)
+    delivered = recent_files(options.trail) - earlier_files
     with open_sources(options.trail) as sources:
         with listing(), readings(None) as reading:
             earliest = earliest_date(
@@ -217,7 +239,14 @@ def _review(options: argparse.Namespace) -> "Review":
         raise CommandFailed(f"--root-manages: no policy or tag of key {min(unknown)} is replayed", status=MISTAKEN)
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
-    if not is_quiet and all(write.first.is_from(restore_time) for write in writes):
+    # The disks' last write may have their time, which is rounded here.
+    lost = (one for one in writes if one.first.time > backup_time + timedelta(milliseconds=1))
+    if restore.is_rollback and all(write.first.is_from(restore_time) for write in lost):
+        problems.append(
+            "the archive proves a rollback, but the trail has none of the lost writes. If it was on the same disks, "
+            "only a restore of the archive brings the lost revocations back"
+        )
+    elif not is_quiet and all(write.first.is_from(restore_time) for write in writes):
         proof = "and no digest of the day before" if restore.from_archive else "not even the backup"
         problems.append(f"the trail has no write of region {restore.region} since the backup, {proof}")
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
@@ -225,6 +254,10 @@ def _review(options: argparse.Namespace) -> "Review":
         f"node {node} hasn't delivered its records, so a replay may overwrite changes made since the restore"
         for node in late
     )
+    if not any(f"/{restore.region}/" in name for name in delivered):
+        warnings.append(
+            "--trail lacks the running nodes' trail, so a replay may overwrite changes made since the restore"
+        )
     return Review(writes, backup_time, restore_time, coverage.gaps, problems, warnings, earliest)
 
 

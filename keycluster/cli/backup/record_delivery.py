@@ -1,7 +1,16 @@
 """Brings a region's audit trail up to date, before a command draws conclusions from it."""
 
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
 from keycluster import KeyClient
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.trail_files import open_sources
+from keycluster.cluster.environment import Bucket
 from keycluster.cluster.wire.errors import KeyclusterError
+from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
 
 
 async def deliver_records(client: KeyClient) -> list[str]:
@@ -15,3 +24,12 @@ async def deliver_records(client: KeyClient) -> list[str]:
         if not is_delivered:
             late.append(member.node_id)
     return late
+
+
+def recent_files(trail: Sequence[Path | Bucket]) -> set[str]:
+    """Lists the last day's files. A trail that has no further one after a delivery isn't the running region's."""
+    with suppress(CommandFailed), open_sources(trail) as sources:  # The delivery may be the region's first.
+        return {
+            one.name for one in list_files(sources, period=Period(datetime.now(UTC) - timedelta(days=1), ALWAYS.end))
+        }
+    return set()

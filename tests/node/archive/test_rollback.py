@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.node.archive import segment
 from tests.support.node.archive_scene import ALONE, play, soon
@@ -10,9 +11,9 @@ from tests.support.node.archive_scene import ALONE, play, soon
 pytestmark = pytest.mark.slow
 
 
-async def cold_start(scene, disks=None):
+async def cold_start(scene, disks=None, *, without=None):
     """Returns whether any node has served without the hold."""
-    nodes, holds = list(scene.region.nodes.values()), {}
+    nodes, holds = [node for node in scene.region.nodes.values() if node is not without], {}
     for node in nodes:
         node.crash()
     for node in nodes:
@@ -78,3 +79,36 @@ def test_a_newer_timeline_is_warned_of_until_it_is_acknowledged():
             assert not await warnings()
 
     play(body, shape=ALONE)
+
+
+def test_a_standby_that_was_away_during_a_rollback_never_serves():
+    """Its log has the lost entries, in a term that the voters have used again."""
+
+    async def body(scene):
+        region = scene.region
+        voters, standby = list(region.up()), await region.join("n3", az="standby", role=MemberRole.LEARNER)
+        await soon(lambda: standby.serves)
+        await scene.caught_up()
+        await trio.sleep(3)
+        disks = {node: node.disk.files() for node in voters}
+        await cold_start(scene)
+        for _ in range(4):
+            await scene.caught_up()
+        await trio.sleep(12)
+        region.frozen.add("n3")
+        standby.crash()
+        await standby.is_gone()
+        await cold_start(scene, disks, without=standby)
+        await trio.sleep(60)
+        await cold_start(scene, without=standby)
+        region.frozen.clear()
+        region.checks.failures.clear()  # They rightly report that the voters have lost entries.
+        region.start_now(standby)
+        for _ in range(3_000):
+            assert not standby.serves
+            await trio.sleep(0.001)
+        assert all(node.serves for node in voters)
+        assert any("lost in a rollback" in one.message for one in region.checks.failures), region.checks.failures
+        region.checks.failures.clear()
+
+    play(body, seed="1")
