@@ -12,7 +12,7 @@ Until a majority confirms its digest, or it matches a leader's again, the follow
 
 One difference needs no dispute:
 
-- D4. A follower stops if it has passed the index at which its leader recorded a rollback, and has recorded none there.
+- D4. A follower stops if it has passed the index at which its leader recorded a rollback, without recording that one.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster import features
-from keycluster.cluster.leases.messages import digests_differ
+from keycluster.cluster.leases.messages import Rollback, digests_differ
 from keycluster.cluster.peer_messages import DigestQuery, DigestReply
 from keycluster.cluster.raft.core import RaftCore
-from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId
+from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, LogIndex, NodeId
 
 REPEAT_NS: Final = 200 * MILLISECOND
 """The minimum interval between repetitions of a query. The leader's heartbeats trigger them."""
@@ -47,11 +47,11 @@ class DivergenceCheck:
     """Compares this member's digests with the leader's, conducts its dispute, and responds to those of others."""
 
     def __init__(
-        self, core: RaftCore, digest_at: Callable[[LogIndex], bytes | None], rollback_index: Callable[[], LogIndex]
+        self, core: RaftCore, digest_at: Callable[[LogIndex], bytes | None], rollback: Callable[[], Rollback | None]
     ) -> None:
         self._core = core
-        self._rollback_index = rollback_index
-        self._leaders_rollback = LogIndex(0)  # 0 once it is compared.
+        self._rollback = rollback
+        self._leaders_rollback: Rollback | None = None  # None once it is compared.
         self._digest_at = digest_at
         self._received: tuple[NodeId, LogIndex, bytes] | None = None  # Compared once this member has applied the index.
         self._verified = LogIndex(0)  # The applied index at which the last passed verification began.
@@ -81,21 +81,23 @@ class DivergenceCheck:
     def take_leaders_digest(self, leader: NodeId, index: LogIndex, digest: bytes) -> None:
         self._received = leader, index, digest
 
-    def take_leaders_rollback(self, index: LogIndex) -> None:
-        self._leaders_rollback = index
+    def take_leaders_rollback(self, rollback: Rollback | None) -> None:
+        self._leaders_rollback = rollback
 
-    def _compare_rollback(self) -> None:
+    def _compare_rollback(self, index: LogIndex, time: ClusterTime) -> None:
         # D4. Voters that were rolled back use their lost terms again. A member that was away has other entries with
         # the same terms and indexes, which Raft takes for matching. It never applies the rollback or the new domain
         # key, so no digest of its state can be compared either, and it would serve the lost history for good.
-        if self._rollback_index() < self._leaders_rollback:
+        own_index, own_time = self._rollback() or (0, 0)
+        is_ahead = own_index > index and own_time > time  # The lease is from before a further rollback's entry.
+        if (own_index, own_time) != (index, time) and not is_ahead:
             self.stop_reason = "this node has writes that the others lost in a rollback"
-        self._leaders_rollback = LogIndex(0)
+        self._leaders_rollback = None
 
     def compare(self, applied: LogIndex, now: Instant) -> None:
         """Opens or closes a dispute, once this member has applied the index of the leader's newest digest."""
-        if 0 < self._leaders_rollback <= applied:
-            self._compare_rollback()
+        if self._leaders_rollback is not None and self._leaders_rollback[0] <= applied:
+            self._compare_rollback(*self._leaders_rollback)
         if self._received is None or self._received[1] > applied:
             return
         (leader, index, digest), self._received = self._received, None

@@ -559,8 +559,8 @@ SHARED_SETTINGS: Final = Feature(
 ROLLBACK_DETECTION: Final = Feature(
     since=5,
     summary="A region that starts behind its own archive waits for a confirmation, like a restored one.",
-    details="a MAC as the last field of a segment's head; tags 176, 177 and 179; the rollback's index as the last "
-    "field of a granted lease. Until the confirmation, `apply` "
+    details="a MAC as the last field of a segment's head; tags 176, 177 and 179; the rollback's index and time as "
+    "the last field of a granted lease. Until the confirmation, `apply` "
     "rejects an older credential with `KeyUnavailableException`",
     fix="detection of a rollback to old disks",
 )

@@ -27,6 +27,7 @@ from keycluster.cluster.leases.messages import (
     AppliedReport,
     LeaseAnswer,
     LeaseAsk,
+    Rollback,
     SettledNotice,
     Witness,
 )
@@ -98,15 +99,15 @@ class Replica:
         running_floor: int,
         now: Instant,
         was_skipped: Callable[[LogIndex], bool] = lambda _: False,
-        rollback_index: Callable[[], LogIndex] = lambda: LogIndex(0),
+        rollback: Callable[[], Rollback | None] = lambda: None,
     ) -> None:
         """Resumes from the stores' content, but without any lease held before the restart.
 
         `nonces` returns 16 fresh random bytes at each call. `digest_at` returns the applied state's digest at a recent
         index, or None if it isn't known. `witness` is the table from the log store. `applied` and `digest` describe the
         applied state; `time_floor` and `running_floor` are its newest timestamp. `was_skipped` returns whether that
-        state has skipped a void command whose decision it hasn't reached yet. `rollback_index` returns the index at
-        which it has recorded the region's latest rollback, or 0.
+        state has skipped a void command whose decision it hasn't reached yet. `rollback` returns the latest rollback
+        that it has recorded.
         """
         config.validate()
         self._core = core
@@ -114,7 +115,7 @@ class Replica:
         self._config = config
         self._stamp = stamp
         self._digest_at = digest_at
-        self._rollback_index = rollback_index
+        self._rollback = rollback
         self._applied = applied
         self._digest = digest
         self._holder = LeaseHolder(lease_ns=config.lease_ns, drift_ppm=core.config.drift_ppm)
@@ -141,7 +142,7 @@ class Replica:
         self._time_looked_at = Instant(now - TIME_KEPT_NS)
         self._settled = LogIndex(0)
         self._settled_told = LogIndex(0)  # On the leader: the newest settled index sent to the members.
-        self.divergence = DivergenceCheck(core, digest_at, rollback_index)
+        self.divergence = DivergenceCheck(core, digest_at, rollback)
         self._outbox: list[tuple[NodeId, ReplicaMessage]] = []
         self._stopped: Exception | None = None
         self._follow_core(now)
@@ -563,7 +564,7 @@ class Replica:
             self._clock.told(ClockReading(answer.time, answer.median, answer.running_ns), now)
             self._clock_verdict = self._clock.verdict(self._core.membership, now)
         self.divergence.take_leaders_digest(sender, answer.digest_index, answer.digest)
-        self.divergence.take_leaders_rollback(answer.rollback_index)
+        self.divergence.take_leaders_rollback(answer.rollback)
         self.divergence.compare(self._applied, now)
 
     # Leases, as leader
@@ -593,7 +594,7 @@ class Replica:
             running_ns=self._clock.running_ns(now),
             digest_index=index,
             digest=digest,
-            rollback_index=self._rollback_index(),
+            rollback=self._rollback(),
         )
 
     def _take_report(self, sender: NodeId, report: AppliedReport) -> None:

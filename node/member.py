@@ -482,7 +482,7 @@ def _make_replica(config: NodeConfig, *, environment: Environment, stores: Store
         nonces=lambda: environment.entropy.random_bytes(NONCE_BYTES),
         stamp=stamp,
         digest_at=stores.state.digest_at,
-        rollback_index=lambda: LogIndex(0) if (region := load_region(view)) is None else region.rollback_index,
+        rollback=lambda: None if (region := load_region(view)) is None else region.rollback,
         was_skipped=lambda index: index in load_voids(view).skipped,
         witness=stores.log.witness,
         applied=view.applied_index,

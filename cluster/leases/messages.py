@@ -26,6 +26,8 @@ TermField = Annotated[Term, _Count]
 IndexField = Annotated[LogIndex, _Count]
 WallField = Annotated[WallTime, _Count]
 ClusterTimeField = Annotated[ClusterTime, _Count]
+Rollback = tuple[IndexField, ClusterTimeField]
+"""The index and time at which a region recorded a rollback. Two rollbacks to the same disks have the same index."""
 
 
 class LeaseAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=16):
@@ -50,7 +52,7 @@ class LeaseAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     # The index of `digest`, the leader's state digest, which the holder compares with its own.
     digest_index: IndexField
     digest: Digest
-    rollback_index: Annotated[IndexField, Since(5)] = LogIndex(0)  # The leader's `RegionRecord.rollback_index`.
+    rollback: Annotated[Rollback | None, Since(5)] = None  # The latest in the leader's state.
 
 
 class AppliedReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=18):

@@ -6,7 +6,6 @@ from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.region.founding import FoundRegion
 from keycluster.cluster.state_machine.audit import digests, journal, spools
-from keycluster.cluster.state_machine.custody import quorum
 from keycluster.cluster.state_machine.iam import access_keys as iam_access_keys
 from keycluster.cluster.state_machine.iam import (
     attachments,
@@ -42,6 +41,7 @@ from keycluster.cluster.state_machine.region import (
     archive,
     backups,
     clock,
+    custody,
     members,
     public_address,
     quotas,
@@ -86,7 +86,7 @@ HANDLERS: Final = handler_table(
     journal.HANDLERS,
     members.HANDLERS,
     region_access_keys.HANDLERS,
-    quorum.HANDLERS,
+    custody.HANDLERS,
     quotas.HANDLERS,
     clock.HANDLERS,
     time_correction.HANDLERS,

@@ -61,7 +61,7 @@ class SubmitApprovalsResponse(Shape, frozen=True, kw_only=True):
     """Those of the keys that have signed."""
 
 
-class OpenApprovalRequest(Shape, frozen=True, kw_only=True):
+class ApprovalRequestEntry(Shape, frozen=True, kw_only=True):
     approval_request_id: str
     description: str
     """Its beginning, if it is long."""
@@ -106,7 +106,7 @@ class DescribeCustodyRequest(Shape, frozen=True, kw_only=True):
 
 
 class DescribeCustodyResponse(CustodyStatus, frozen=True, kw_only=True):
-    requests: tuple[OpenApprovalRequest, ...] = ()
+    requests: tuple[ApprovalRequestEntry, ...] = ()
 
 
 class ListJoinTokensRequest(Shape, frozen=True, kw_only=True):

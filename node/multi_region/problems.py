@@ -63,8 +63,8 @@ class Cause(Enum):
     )
     ROTATION_STALLED = "a restore has interrupted a rotation. Run `keycluster key promote` to finish it"
     DELETION_HELD = (
-        "the deletion waits, because another region has demoted the key or dropped its replicas. Cancel the deletion, "
-        "and schedule it again if it is still wanted"
+        "the deletion waits, because another region has demoted the key or replicas were dropped. Cancel the "
+        "deletion, and schedule it again if it is still wanted"
     )
     SINGLE_COPY = (
         "the key has lost its second copy, in {region}, so no other region can take over. Run `keycluster key "

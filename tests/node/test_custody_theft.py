@@ -17,9 +17,11 @@ from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.operation import Plane, Scope
 from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
 from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.state_machine.region import backups
 from keycluster.cluster.wire.errors import ApprovalRequiredException
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.backup.file import BackupFile
+from keycluster.node.backup.format import BackupRefused
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
@@ -170,8 +172,8 @@ class Theft:
         (path := self.folder / "backup").write_bytes(content + sha256(content).digest())
         file = BackupFile.read(path, environment.disk)
         try:
-            file.open(CUSTODIANS, disk=environment.disk, entropy=environment.entropy)
-        except Exception as error:
+            list(file.open(CUSTODIANS, disk=environment.disk, entropy=environment.entropy).content())
+        except BackupRefused as error:
             raise Stolen("the custodians can't open the backup") from error
 
 
@@ -241,3 +243,17 @@ def test_each_custody_operation_waits_for_one_approval(tmp_path):
                 fields = CALLS[name](theft.scene).request | {"Claim": bytes(16)}
                 assert theft.call(node.operator, name, **fields).code == "ApprovalRequiredException", name
                 assert node.call(node.operator, name, **fields).code != "ApprovalRequiredException", name
+
+
+@pytest.mark.slow
+def test_a_backup_that_names_the_custodians_key_opens_with_it(tmp_path, monkeypatch):
+    """Even a full operator key without a quorum can't change that (rule C6)."""
+    with audited_node(tmp_path) as node:
+        theft = Theft(node, "daily", 0, tmp_path)
+        forge = partial(theft.call, node.operator, "SetRecoveryKey", **recovery_fields(CUSTODIANS, THIEFS))
+        assert forge().code == "ConflictException"
+        theft.check_backup()
+        monkeypatch.setattr(backups, "_check_history", lambda *_: None)
+        forge()
+        with pytest.raises(Stolen):
+            theft.check_backup()

@@ -2,6 +2,9 @@
 
 import json
 import re
+import signal
+import subprocess
+import sys
 
 import pytest
 
@@ -39,15 +42,38 @@ def test_commands_wait_for_approval_and_stay_visible(tmp_path, request):
     earlier, _ = approved("region", "quorum", "set", *officer_options(tmp_path))
     assert all(text in earlier for text in (listed["TokenId"], "node n at", "scope daily", "scope all"))
     assert token not in machines.run("node", "revoke-token", token, status=2)
+    assert "a voter in AZ b" in machines.run("node", "revoke-token", listed["TokenId"], "--dry-run")
     machines.run("node", "revoke-token", listed["TokenId"], *daily)
 
     create = ("recovery-key", "create", "--replace", "--shares", "2/2", "--shares-to")
     assert re.search("(?s)--approvals DIR.*destroy them", machines.run(*create, "useless", status=1))
     assert "not approved" in machines.run("region", "quorum", "show", *daily)
+    command = [
+        sys.executable,
+        "-m",
+        "keycluster",
+        *create,
+        "cancelled",
+        "--approvals=.",
+        "--endpoints",
+        machines.endpoints,
+    ]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as waiting:
+        try:
+            wait_for(lambda: [*tmp_path.glob("*.request")])
+            waiting.send_signal(signal.SIGTERM)
+            assert re.search("(?s)interrupted while waiting.*destroy them", waiting.communicate(timeout=30)[1])
+        finally:
+            waiting.kill()
     _, description = approved(*create, "shares")
     assert re.search(r"recovery key (\w+)", description)[1] in (tmp_path / "shares/share-1.txt").read_text()
 
+    last = json.loads(machines.endpoints.read_text())["access_key_id"]
+    assert "The last active" in machines.run("access-key", "deactivate", last, *daily, status=1)
+    machines.run("access-key", "deactivate", last)
     machines.stop("n")
+    machines.endpoints = tmp_path / "new.json"
+    machines.run("access-key", "recover", *machines.config("n"), "--save", "new.json")
     machines.run("region", "quorum", "recover", *machines.config("n"), *officer_options(tmp_path, "cd"))
     machines.start("n")
     assert "is off" in approved("region", "quorum", "off", names="cd")[0]

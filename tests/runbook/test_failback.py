@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -200,7 +201,7 @@ def test_no_call_fails_and_no_revocation_is_undone_unannounced(sites, way, monke
         east.call("list_keys")
         shown = east.follow("After a power cut" if way == "power cut" else "After a restore", status=1)
         assert all(text in shown for text in (revoked, "Enabled  Disabled", "DisableKey"))
-        assert "not checked" not in shown
+        assert not re.search("not checked(?!: whether the trail was rolled back)", shown)
         east.call("disable_key", key_id=revoked)
         if way != "power cut":
             all_use(west)

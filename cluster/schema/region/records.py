@@ -40,7 +40,8 @@ class RegionRecord(Record, frozen=True):
     known_timeline: Annotated[str, Since(5)] = ""  # The newest one that the region has left, or has warned of.
     copies_since: Annotated[ClusterTime, Since(5)] = ClusterTime(0)
     """The time since which operators' custody changes are copied to the region's trail. 0 if they always were."""
-    rollback_index: Annotated[LogIndex, Since(5)] = LogIndex(0)  # That of the latest NoteRollback, until a restore.
+    rollback: Annotated[tuple[LogIndex, ClusterTime] | None, Since(5)] = None
+    """The index and time of the latest NoteRollback, until a restore."""
     abandoned: Annotated[TimelineFork | None, Since(5)] = None
     """The timeline that the latest recovery left, with the last index that the region has or has warned of."""
 

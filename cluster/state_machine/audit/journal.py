@@ -77,7 +77,7 @@ def _trails(transition: Transition, command: Command) -> tuple[str, ...]:
     trails = set(filter(ACCOUNT_PATTERN.fullmatch, transition.concerned))  # An ARN's owner may be `aws`, or empty.
     if isinstance(command.body, RestoreRegion):  # It stores its access key like a founding, without a transition.
         trails.add(command.body.access_key.account)
-    if COMMANDS[type(command.body)].custody:
+    if COMMANDS[type(command.body)].custody and not command.body.only_revokes:
         trails.add(REGION_TRAIL)
     # The files of an account with the region's number would have the same names as the region's.
     return tuple(sorted(trails - {command.caller.account, REGION_ACCOUNT}))

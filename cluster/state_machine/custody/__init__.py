@@ -1,1 +1,1 @@
-"""The quorum, and the record of custody changes (docs/internals/decisions/custody.md)."""
+"""The gate in front of all commands that affect custody (docs/internals/decisions/custody.md)."""

@@ -74,6 +74,16 @@ def _link(region: str, state: StateReader) -> str:
     return f"region {_quoted(region)}{peer}, for the accounts {_quoted(() if link is None else link.accounts)}"
 
 
+def _link_acceptance(body: AcceptRegionLink, state: StateReader) -> str:
+    text = f"accept the offer with the fingerprint {_quoted(body.fingerprint)} of {_link(body.peer_region, state)}"
+    return f"{text}, at the addresses {_quoted(body.addresses)}" if body.addresses else text
+
+
+def _link_confirmation(body: ConfirmRegionLink, state: StateReader) -> str:
+    text = f"resume the link to {_link(body.peer_region, state)}"
+    return f"{text}, even before the restore is confirmed" if body.before_applications else text
+
+
 def _link_update(body: UpdateRegionLink, state: StateReader) -> str:
     addresses = "" if body.addresses is None else f", and use the addresses {_quoted(body.addresses)}"
     return (
@@ -136,11 +146,9 @@ _TABLE: Final[dict[type[Body], Callable[[Any, StateReader], str]]] = {
     OfferRegionLink: lambda body, _: (
         f"offer a link to region {_quoted(body.peer_region)} for the accounts {_quoted(body.accounts)}"
     ),
-    AcceptRegionLink: lambda body, state: (
-        f"accept the offer with the fingerprint {_quoted(body.fingerprint)} of {_link(body.peer_region, state)}"
-    ),
+    AcceptRegionLink: _link_acceptance,
     UpdateRegionLink: _link_update,
-    ConfirmRegionLink: lambda body, state: f"resume the link to {_link(body.peer_region, state)}",
+    ConfirmRegionLink: _link_confirmation,
     ReadmitReplica: lambda body, state: (
         f"send the material of key {_quoted(body.key_id)} over the link to {_link(body.replica_region, state)}"
     ),

@@ -27,7 +27,7 @@ from keycluster.cluster.schema.region.custody import (
 )
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation
 from keycluster.cluster.state_machine.custody.descriptions import describe
-from keycluster.cluster.state_machine.custody.quorum import check_new_quorum, moment_of
+from keycluster.cluster.state_machine.region.custody import check_new_quorum, moment_of
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.approvals import (

@@ -37,6 +37,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
     UpdatePrimaryRegion,
 )
 from keycluster.cluster.schema.multi_region.roster import Admission, Stage
+from keycluster.cluster.schema.region.custody import load_quorum
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
 from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import membership, version_3
@@ -263,6 +264,11 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
         return admin.DropReplicaResponse(key_id=transition.arn(key))
     if region in shared.disputed:  # A member of version 3 has no roster, so its report has recorded no dispute.
         dropped = with_disputes(dropped, (region,))
+    # Custody rule C1. Otherwise: a primary's deletion waits for its replica, whose region is lost. A drop, which as a
+    # revocation needs no approval, starts the deletion of the key's last copy.
+    is_limited = (transition.access_key and transition.access_key.scope) or load_quorum(transition.state).threshold
+    if is_limited and key.state is KeyState.PENDING_REPLICA_DELETION:
+        dropped = with_shared(dropped, holds_deletion=True)
     drop_id = drop_id or max(transition.now, shared.roster.entry(region).dropped + 1)
     transition.put_key(membership.with_entry(without_foreign(dropped), region, dropped=drop_id), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key), drop_id=str(drop_id))

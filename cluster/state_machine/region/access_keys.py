@@ -56,8 +56,8 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
 
     The access key of a user or session is deleted instead, because IAM could reactivate it.
 
-    Without a quorum, the last active operator's key can't be deactivated. Only `apply` can check that: two operators
-    may deactivate each other's key concurrently, and each would see the other's as still active.
+    No other key can deactivate the last active operator's key. Only `apply` can check that: two operators may
+    deactivate each other's key concurrently, and each would see the other's as still active.
     """
     access_key = load_access_key(transition.state, body.access_key_id)
     if access_key is None:
@@ -69,8 +69,7 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
         drop_access_key(transition, access_key)
     elif access_key.active:
         if access_key.operator:
-            # Custody rule C2: under a quorum, a stolen last key would work until officers had approved its successor.
-            if transition.region.operators <= 1 and not load_quorum(transition.state).threshold:
+            if transition.region.operators <= 1 and not _may_end_last_key(transition, access_key):
                 raise ConflictException("The last active access key of an operator can't be deactivated")
             _count_operators(transition, -1)
             revoke_join_tokens_of(transition, body.access_key_id)
@@ -78,6 +77,15 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
         store(transition.state, Table.ACCESS_KEYS, access_key_row(body.access_key_id), inactive)
         session_rows.revoke_source(transition, body.access_key_id)
     return admin.DeactivateAccessKeyResponse()
+
+
+def _may_end_last_key(transition: Transition, last: AccessKeyRecord) -> bool:
+    """Under a quorum, the last key with the scope `all` may deactivate itself (custody rule C2).
+
+    If it is stolen, it would otherwise work until officers had approved its successor. No other key may do that: the
+    thief of a daily key could then deactivate each new key before its holder had stopped them.
+    """
+    return last.access_key_id == transition.caller.access_key_id and bool(load_quorum(transition.state).threshold)
 
 
 def _count_operators(transition: Transition, change: int) -> None:

@@ -39,9 +39,9 @@ from keycluster.cluster.schema.region.members import (
 )
 from keycluster.cluster.schema.region.rotation import Renewal, WrapRecord, change_rotation, load_generations, wrap_row
 from keycluster.cluster.state_machine.audit.spools import note_removal
-from keycluster.cluster.state_machine.custody.quorum import end_approvals
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.state_machine.region.archive import discard_chain, leave_timeline
+from keycluster.cluster.state_machine.region.custody import end_approvals
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Handlers, Transition, check_field
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId
 from keycluster.cluster.wire import admin

@@ -22,15 +22,15 @@ from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollbac
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.schema.region.settings import RecordSettings
 from keycluster.cluster.state_machine.audit.spools import note_confirmed_restore
-from keycluster.cluster.state_machine.custody.quorum import end_approvals
 from keycluster.cluster.state_machine.iam.issuers import drop_discovered_keys
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.state_machine.region.archive import OUTDATED, discard_chain, leave_timeline
 from keycluster.cluster.state_machine.region.clock import held_for_a_day, held_until_confirmed
+from keycluster.cluster.state_machine.region.custody import end_approvals
 from keycluster.cluster.state_machine.region.founding import check_first, store_first
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, ValidationException
 
@@ -66,7 +66,7 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
     if not body.keeps_public_address:  # After a restore drill it would send clients to the original region.
         delete_rows(state, Table.PUBLIC_ADDRESS)
     transition.region = replace(
-        transition.region, operators=transition.region.operators + 1, has_archive=False, rollback_index=LogIndex(0)
+        transition.region, operators=transition.region.operators + 1, has_archive=False, rollback=None
     )
     _await_confirmation(transition, body.backup_time, from_archive=body.from_archive)
     store_first(state, transition.now, body.member, body.access_key)
@@ -77,7 +77,7 @@ def note_rollback(transition: Transition, body: NoteRollback) -> None:
     if archive is None or archive.timeline != body.timeline:
         raise ConflictException(OUTDATED)
     # The timeline stays contested after the confirmation, which brings no lost key back.
-    transition.region = replace(region, contested_timeline=body.timeline, rollback_index=transition.index)
+    transition.region = replace(region, contested_timeline=body.timeline, rollback=(transition.index, transition.now))
     leave_timeline(transition, after=body.after)
     discard_chain(transition, needs_timeline=True)
     delete_rows(transition.state, Table.JOIN_TOKENS)

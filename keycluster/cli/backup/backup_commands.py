@@ -417,6 +417,10 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
             hint="run it at a terminal, or give --shares-to DIR",
         )
     region = read_region(endpoints_file(options), options.region).region
+    if options.approvals is not None and not options.replace:  # The region would say so only after the approval.
+        backups = with_client(options, lambda client: client.node_status()).backups
+        if backups is not None and backups.recovery_key:
+            raise CommandFailed("the region has a recovery key already", hint="--replace replaces it")
     made = new_recovery_key(options, region, RealEntropy())
     key = made.key
     with uninterrupted():  # Ctrl-C between the two steps would silently leave useless shares.
@@ -443,7 +447,7 @@ def _set_recovery_key(key: "RecoveryKey", options: argparse.Namespace) -> None:
     except CommandFailed as failure:
         if failure.code == REFUSED:
             failure.hint = "these shares open nothing: destroy them. Use --replace to replace the region's recovery key"
-        elif failure.code == "ApprovalRequiredException":
+        elif failure.code in ("ApprovalRequiredException", "AccessDeniedException"):
             failure.hint = "these shares open nothing: destroy them"
         else:
             failure.hint = "keep these shares: the region may have stored the key. See `keycluster recovery-key status`"

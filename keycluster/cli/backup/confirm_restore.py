@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from keycluster.cli.common.arguments import moment_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
-from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.progress import file_progress
 from keycluster.cli.common.trail_files import (
     MISTAKEN,
@@ -186,7 +186,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 def _review(options: argparse.Namespace) -> "Review":
     """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
     from keycluster.cli.backup.record_delivery import deliver_records, recent_files
-    from keycluster.cli.backup.replay_report import Review
+    from keycluster.cli.backup.replay_report import ROLLED_BACK_TRAIL, Review
     from keycluster.cluster.schema.replay.revocations import ROOT_MANAGES
     from keycluster.node.audit_tools.checking.coverage import check_coverage, has_file_near
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
@@ -240,12 +240,9 @@ def _review(options: argparse.Namespace) -> "Review":
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
     # The disks' last write may have their time, which is rounded here.
-    lost = (one for one in writes if one.first.time > backup_time + timedelta(milliseconds=1))
-    if restore.is_rollback and all(write.first.is_from(restore_time) for write in lost):
-        problems.append(
-            "the archive proves a rollback, but the trail has none of the lost writes. If it was on the same disks, "
-            "only a restore of the archive brings the lost revocations back"
-        )
+    last_lost = max((one.first.time for one in writes if not one.first.is_from(restore_time)), default=backup_time)
+    if restore.is_rollback and last_lost <= backup_time + timedelta(milliseconds=1):
+        problems.append(ROLLED_BACK_TRAIL)
     elif not is_quiet and all(write.first.is_from(restore_time) for write in writes):
         proof = "and no digest of the day before" if restore.from_archive else "not even the backup"
         problems.append(f"the trail has no write of region {restore.region} since the backup, {proof}")
@@ -257,6 +254,11 @@ def _review(options: argparse.Namespace) -> "Review":
     if not any(f"/{restore.region}/" in name for name in delivered):
         warnings.append(
             "--trail lacks the running nodes' trail, so a replay may overwrite changes made since the restore"
+        )
+    if restore.is_rollback:
+        warnings.append(
+            "not checked: whether the trail was rolled back too. It has no lost write after "
+            f"{when(last_lost.timestamp())}. If the region had any, restore the archive instead"
         )
     return Review(writes, backup_time, restore_time, coverage.gaps, problems, warnings, earliest)
 

@@ -13,6 +13,7 @@ import msgspec
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file
 from keycluster.cli.common.output import CommandFailed, printable, when
+from keycluster.cli.common.secret_delivery import is_stop_requested
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cluster.crypto.approvals import ApprovalFailed, check_approval, quorums_of, request_id, shortfall
 from keycluster.cluster.wire.approvals import Approval, ApprovalRequest
@@ -79,6 +80,8 @@ async def collect_approvals(
         with anyio.move_on_after(min(challenge.quorums[0].valid_s for challenge in request.challenges)):
             while shortfall(quorums, await anyio.to_thread.run_sync(inbox.read)):
                 await anyio.sleep(POLL_S)
+                if is_stop_requested():
+                    raise ApprovalFailed("interrupted while waiting for approval")
             return inbox.approvals
         raise ApprovalFailed(f"the request has expired without approval by {shortfall(quorums, inbox.approvals)}")
     finally:

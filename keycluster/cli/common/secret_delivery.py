@@ -11,6 +11,14 @@ from types import FrameType
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.client import system
 
+_postponed: list[int] = []
+"""The signals that have arrived within `uninterrupted`."""
+
+
+def is_stop_requested() -> bool:
+    """Whether `uninterrupted` has postponed a signal. A long wait that has created nothing yet should then give up."""
+    return bool(_postponed)
+
 
 def check_stdout() -> None:
     """Raises CommandFailed if standard output is closed, because Python would silently discard the secret."""
@@ -27,15 +35,14 @@ def uninterrupted() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    received: list[int] = []
     before = {number: signal.getsignal(number) for number in system.stop_signals()}
     before = {number: handler for number, handler in before.items() if handler not in (None, signal.SIG_IGN)}
 
     def postpone(number: int, frame: FrameType | None) -> None:
-        if received:
+        if _postponed:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
-        received.append(number)
+        _postponed.append(number)
         with suppress(OSError):  # `print` isn't reentrant, and the signal may have interrupted it.
             os.write(2, b"keycluster: finishing first, so that no secret is lost; a second signal stops immediately\n")
 
@@ -46,6 +53,8 @@ def uninterrupted() -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+        received = _postponed.copy()
+        _postponed.clear()
     if received:  # Not reached after an error, whose message about the secret must be shown.
         signal.raise_signal(received[0])
 

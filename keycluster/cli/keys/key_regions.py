@@ -292,7 +292,10 @@ def _effect_of_drop(key: "RelatedKeyEntry", region: str) -> str:
     effects = [f"the replica in {region} will get no more key material"]
     if key.is_rotating:
         effects.append("the rotation in progress will finish without it")
-    deletion = "dropping its last replica starts the waiting period, after which the key is deleted"
+    deletion = (
+        "dropping its last replica starts the waiting period, after which the key is deleted "
+        "(under a quorum or with a daily key, its owner must schedule that again)"
+    )
     if key.key_state == AWAITS_REPLICAS:
         effects.append(f"the primary is in {AWAITS_REPLICAS}, so {deletion}")
     elif key.key_state is None:
@@ -394,7 +397,7 @@ async def _for_each(key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -
         for key_id in left:
             try:
                 responses[key_id] = await call(key_id)
-            except keycluster.errors.KeyclusterError as error:
+            except (keycluster.errors.KeyclusterError, CommandFailed, OSError) as error:  # Approvals need files.
                 failures[key_id] = str(error)
 
     async with anyio.create_task_group() as group:

@@ -44,6 +44,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         noun(commands, "node"), "revoke-token", "revoke an unused join token", join_tokens.revoke_token
     )
     revoke.add_argument("token_id", metavar="ID", help="the token's id, as `node list-tokens` shows it")
+    revoke.add_argument("--dry-run", action="store_true", help="change nothing; show the token")
     remove = region_command(noun(commands, "node"), "remove", "remove a node from the region permanently", _remove)
     remove.add_argument("node", metavar="NODE", help="the node to remove")
     remove.add_argument(

@@ -57,6 +57,10 @@ def set_quorum(options: argparse.Namespace, output: Output) -> None:
     status, earlier = with_client(options, act)
     lines = [*_quorum_lines(status), "this quorum hasn't approved what was set up before it. Check each of these:"]
     lines += (f"  {printable(item)}" for item in earlier)
+    lines.append(
+        "not listed: the users, roles, grants and policies that these access keys have made, which outlast them. "
+        "Have each account run `keycluster account review`"
+    )
     output.result(_quorum_json(status) | {"SetUpBefore": earlier}, lines=lines)
 
 
@@ -78,7 +82,7 @@ def collect(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _inventory(client: KeyClient) -> AsyncIterator[str]:
-    """Yields everything that a custody operation has set up, and that is still in effect."""
+    """Yields everything that a custody operation has set up, and that may still have an effect."""
     # Tokens come before nodes: a token that is used in between then appears in one of the two lists.
     for token in await all_join_tokens(client):
         if token.used_by is None:
@@ -87,11 +91,12 @@ async def _inventory(client: KeyClient) -> AsyncIterator[str]:
     for member in status.members:
         yield f"node {member.node_id} at {member.native_address}"
     if status.backups is not None and status.backups.recovery_key:
-        yield f"recovery key {status.backups.recovery_key}"
+        yield f"recovery key {status.backups.recovery_key}: prove that its shares work, with `backup verify --decrypt`"
     for key in await all_access_keys(client):
-        if key.active and (key.principal or ":root").endswith(":root"):
+        if (key.principal or ":root").endswith(":root"):
             holder = f"an operator with the scope {key.scope}" if key.operator else "the root"
-            yield f"access key {key.access_key_id} of {holder}, in account {key.account}"
+            kind = "access key" if key.active else "deactivated access key"
+            yield f"{kind} {key.access_key_id} of {holder}, in account {key.account}"
     for link in (await client.list_region_links()).links:
         yield f"link to region {link.peer_region} ({link.state}), for the accounts {', '.join(link.accounts)}"
     async for page in client.paginate(client.list_issuers):

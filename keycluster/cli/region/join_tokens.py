@@ -45,6 +45,13 @@ def list_tokens(options: argparse.Namespace, output: Output) -> None:
 def revoke_token(options: argparse.Namespace, output: Output) -> None:
     if re.fullmatch("[0-9a-f]{32}", options.token_id) is None:  # The region's error would quote a whole token.
         raise CommandFailed("a token's id has 32 hexadecimal digits: see `keycluster node list-tokens`", status=2)
+    if options.dry_run:
+        token = next((one for one in with_client(options, all_join_tokens) if one.token_id == options.token_id), None)
+        if token is None or token.used_by is not None:
+            raise CommandFailed("the join token is unknown, used, revoked or expired")
+        line = f"nothing was changed: this would revoke the token for a {token.role} in AZ {token.az}"
+        output.result({"DryRun": True, "Token": token}, lines=[line])
+        return
     with_client(options, lambda client: client.revoke_join_token(token_id=options.token_id))
     output.result({"TokenId": options.token_id}, lines=[f"join token {options.token_id} is revoked"])
 

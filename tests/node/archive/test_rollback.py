@@ -81,7 +81,8 @@ def test_a_newer_timeline_is_warned_of_until_it_is_acknowledged():
     play(body, shape=ALONE)
 
 
-def test_a_standby_that_was_away_during_a_rollback_never_serves():
+@pytest.mark.parametrize("is_second", [False, True])
+def test_a_standby_that_was_away_during_a_rollback_never_serves(is_second):
     """Its log has the lost entries, in a term that the voters have used again."""
 
     async def body(scene):
@@ -90,10 +91,12 @@ def test_a_standby_that_was_away_during_a_rollback_never_serves():
         await soon(lambda: standby.serves)
         await scene.caught_up()
         await trio.sleep(3)
-        disks = {node: node.disk.files() for node in voters}
+        disks = {node: node.disk.files() for node in region.up()}
         await cold_start(scene)
         for _ in range(4):
             await scene.caught_up()
+        if is_second:  # The standby then has a rollback at the same index.
+            await cold_start(scene, disks)
         await trio.sleep(12)
         region.frozen.add("n3")
         standby.crash()

@@ -15,6 +15,7 @@ from keycluster.cluster.schema.region.access_keys import (
     DeactivateAccessKey,
     NewAccessKey,
 )
+from keycluster.cluster.schema.region.custody import load_quorum
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException
@@ -64,7 +65,7 @@ def _secret_of(node: OperatorContext, record: AccessKeyRecord) -> str:
 
 
 async def deactivate_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    if call.request.access_key_id == call.caller.access_key_id:
+    if call.request.access_key_id == call.caller.access_key_id and not load_quorum(node.context.view).threshold:
         raise ConflictException("An access key can't deactivate itself: use another operator's access key.")
     await node.propose(call, DeactivateAccessKey(call.request.access_key_id))
     return admin.DeactivateAccessKeyResponse()

@@ -83,7 +83,7 @@ async def describe_custody(node: OperatorContext, call: OperatorCall) -> msgspec
         if status is None:
             raise UnsupportedOperationException(NOT_YET_TEXT)
         requests = tuple(
-            custody.OpenApprovalRequest(
+            custody.ApprovalRequestEntry(
                 approval_request_id=request_id(one.request),
                 description=summary_of(one.description),
                 expires=one.request.challenges[0].expires_s,

@@ -24,7 +24,7 @@ async def describe_restore(node: OperatorContext, call: OperatorCall) -> msgspec
         era=clock.backup_era if clock is not None and region.held_before else 0,
         restored_era=clock.era if clock is not None and region.held_before else 0,
         from_archive=bool(region.held_before) and region.from_archive,
-        is_rollback=bool(region.held_before and region.rollback_index),
+        is_rollback=bool(region.held_before and region.rollback),
     )
 
 

@@ -6,7 +6,9 @@ from msgspec.structs import replace
 from keycluster.cluster.crypto.approvals import request_id
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import check_version
+from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink, UpdateRegionLink
+from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
 from keycluster.cluster.schema.records import Table, load
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, DeactivateAccessKey
 from keycluster.cluster.schema.region.backups import SetRecoveryKey, recovery_key_id
@@ -33,6 +35,7 @@ from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.wire.approvals import DESCRIPTION_CHARACTERS_MAX, Approver, Quorum
 from keycluster.cluster.wire.errors import UnsupportedOperationException
+from tests.support.cluster import related_regions as related
 from tests.support.cluster.member_commands import A, admit, issue
 from tests.support.cluster.recovery_commands import NEW_KEY, OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
 from tests.support.context_on_memory import ACCOUNT
@@ -102,8 +105,10 @@ def test_a_daily_key_revokes_without_approval_but_grants_nothing(machine):
     for body in (UpdateRegionLink("far", (ACCOUNT,), (), None), UpdateRegionLink("far", (), (), ()), ConfirmTime()):
         assert machine.code(body, caller=DAILY) == DENIED
     assert machine.code(machine.new_create_key(), caller=DAILY) == DENIED
-    for even_the_last in (OTHER_KEY, SECOND.access_key_id, OPERATOR_KEY):
-        machine.ok(DeactivateAccessKey(even_the_last), caller=DAILY)
+    for access_key_id in (OTHER_KEY, SECOND.access_key_id):
+        machine.ok(DeactivateAccessKey(access_key_id), caller=DAILY)
+    assert machine.code(DeactivateAccessKey(OPERATOR_KEY), caller=DAILY) == "ConflictException"
+    machine.ok(DeactivateAccessKey(OPERATOR_KEY))
 
 
 @pytest.mark.parametrize("names", ["a", "aa", "ad"])
@@ -215,3 +220,19 @@ def test_neither_undoing_a_change_nor_a_flood_of_others_hides_it(machine):
     assert "visitor" in history(machine, "AdmitNode").changes[0].summary
     tokens = history(machine, "IssueJoinToken")
     assert (len(tokens.changes), tokens.displaced is not None) == (CHANGES_MAX, True)
+
+
+@pytest.mark.parametrize("has_quorum", [False, True])
+def test_a_drop_that_needs_no_approval_starts_no_deletion(has_quorum):
+    regions, key = related.with_replicas(related.B), related.KEY
+    regions.run(related.A, ScheduleKeyDeletion(key, 7))
+    primary = regions[related.A]
+    primary.ok(CREATE_DAILY)
+    caller = with_quorum(primary).caller if has_quorum else DAILY
+    for body in (DropReplica(key, related.B), PromoteReplica(key)):
+        primary.ok(body, caller=caller)
+        regions.synchronise()
+        assert primary.key(key).deletion_at is None
+    primary.ok(CancelKeyDeletion(key))
+    primary.ok(ScheduleKeyDeletion(key, 7))
+    assert primary.key(key).deletion_at is not None
