@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import authorise_on
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.request_context import Values, values_of_new_replica
@@ -264,14 +265,23 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
         return admin.DropReplicaResponse(key_id=transition.arn(key))
     if region in shared.disputed:  # A member of version 3 has no roster, so its report has recorded no dispute.
         dropped = with_disputes(dropped, (region,))
-    # Custody rule C1. Otherwise: a primary's deletion waits for its replica, whose region is lost. A drop, which as a
-    # revocation needs no approval, starts the deletion of the key's last copy.
-    is_limited = (transition.access_key and transition.access_key.scope) or load_quorum(transition.state).threshold
-    if is_limited and key.state is KeyState.PENDING_REPLICA_DELETION:
+    if key.state is KeyState.PENDING_REPLICA_DELETION and not _may_start_deletion(transition):
         dropped = with_shared(dropped, holds_deletion=True)
     drop_id = drop_id or max(transition.now, shared.roster.entry(region).dropped + 1)
     transition.put_key(membership.with_entry(without_foreign(dropped), region, dropped=drop_id), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key), drop_id=str(drop_id))
+
+
+def _may_start_deletion(transition: Transition) -> bool:
+    """Whether the drop of a primary's last replica may start its scheduled deletion (custody rule C1).
+
+    A drop is a revocation, so it needs neither approval nor the scope `all`. But if the replica's region is lost, it
+    would destroy the key's last copy. A replayed drop may have been made in that way too.
+    """
+    if transition.version < features.CUSTODY.since:
+        return True
+    is_scoped = transition.access_key is not None and bool(transition.access_key.scope)
+    return not (is_scoped or transition.region.held_before or load_quorum(transition.state).threshold)
 
 
 def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:

@@ -23,7 +23,12 @@ from keycluster.cluster.state_machine.region.members import SEALED_BYTES_MAX, re
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import AlreadyExistsException, ConflictException, NotFoundException
+from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
+    AlreadyExistsException,
+    ConflictException,
+    NotFoundException,
+)
 
 PRINCIPAL_CHARACTERS_MAX = 2048
 ACCESS_KEY_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_]{16,128}", re.ASCII)
@@ -69,8 +74,7 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
         drop_access_key(transition, access_key)
     elif access_key.active:
         if access_key.operator:
-            if transition.region.operators <= 1 and not _may_end_last_key(transition, access_key):
-                raise ConflictException("The last active access key of an operator can't be deactivated")
+            _check_no_lockout(transition, access_key)
             _count_operators(transition, -1)
             revoke_join_tokens_of(transition, body.access_key_id)
         inactive = replace(access_key, active=False, version=access_key.version + 1)
@@ -79,13 +83,16 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
     return admin.DeactivateAccessKeyResponse()
 
 
-def _may_end_last_key(transition: Transition, last: AccessKeyRecord) -> bool:
-    """Under a quorum, the last key with the scope `all` may deactivate itself (custody rule C2).
-
-    If it is stolen, it would otherwise work until officers had approved its successor. No other key may do that: the
-    thief of a daily key could then deactivate each new key before its holder had stopped them.
-    """
-    return last.access_key_id == transition.caller.access_key_id and bool(load_quorum(transition.state).threshold)
+def _check_no_lockout(transition: Transition, full_key: AccessKeyRecord) -> None:
+    """Raises KmsError unless the caller may deactivate this access key with the scope `all`."""
+    caller = transition.access_key
+    # Otherwise the thief of a daily key deactivates each key from `access-key recover` before it can stop them.
+    if caller is not None and caller.scope and full_key.created > caller.created:
+        raise AccessDeniedException("A key with the scope daily can't deactivate a newer key with the scope all")
+    # Custody rule C2: under a quorum, a stolen last key would otherwise work until officers had approved its successor.
+    may_be_last = full_key == caller and load_quorum(transition.state).threshold
+    if transition.region.operators <= 1 and not may_be_last:
+        raise ConflictException("The last active access key of an operator can't be deactivated")
 
 
 def _count_operators(transition: Transition, change: int) -> None:

@@ -4,7 +4,6 @@ import secrets
 from pathlib import Path
 from typing import Any
 
-import anyio
 import msgspec
 
 from keycluster.cli.common.output import CommandFailed
@@ -24,7 +23,6 @@ class ApprovingClient(KeyClient):
         """`approvals` is the directory in which it exchanges files with the officers."""
         super().__init__(endpoints, **settings)
         self._approvals = approvals
-        self._turn = anyio.Lock()  # Concurrent requests would report each other's approvals as misplaced.
 
     async def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> R:  # noqa: ASYNC109
         if "claim" in request.__struct_fields__:
@@ -32,8 +30,7 @@ class ApprovingClient(KeyClient):
         try:
             return await super()._call(operation, request, timeout)
         except ApprovalRequiredException as required:
-            async with self._turn:
-                await get_approved(self, required.approval_request_id, self._approvals)
+            await get_approved(self, required.approval_request_id, self._approvals)
         return await super()._call(operation, request, timeout)
 
 

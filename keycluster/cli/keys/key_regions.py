@@ -372,7 +372,9 @@ def _change_keys(
             return preview, ([], {})
         if key_id is not None:
             return preview, ([await call(client, key_id)], {})
-        return preview, await _for_each(list(preview.effects), lambda key: call(client, key))
+        # Approval requests that were opened together would expire together, while officers sign the first.
+        workers = 1 if getattr(options, "approvals", None) else CONCURRENT_CALLS
+        return preview, await _for_each(list(preview.effects), lambda key: call(client, key), workers)
 
     preview, (responses, failures) = with_client(options, act)
     if options.dry_run:
@@ -385,7 +387,9 @@ def _change_keys(
         raise CommandFailed(f"{len(failures):,} of the keys failed", hint="it is safe to run the command again")
 
 
-async def _for_each(key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -> _Results:
+async def _for_each(
+    key_ids: list[str], call: Callable[[str], Awaitable[Any]], workers: int = CONCURRENT_CALLS
+) -> _Results:
     """Calls `call` for each key. One failure doesn't stop the others."""
     import anyio
 
@@ -401,6 +405,6 @@ async def _for_each(key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -
                 failures[key_id] = str(error)
 
     async with anyio.create_task_group() as group:
-        for _ in range(CONCURRENT_CALLS):
+        for _ in range(workers):
             group.start_soon(work)
     return [responses[key_id] for key_id in sorted(responses)], failures

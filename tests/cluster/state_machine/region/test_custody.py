@@ -10,7 +10,12 @@ from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, Schedule
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink, UpdateRegionLink
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
 from keycluster.cluster.schema.records import Table, load
-from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, DeactivateAccessKey
+from keycluster.cluster.schema.region.access_keys import (
+    CreateAccessKey,
+    CreateScopedAccessKey,
+    DeactivateAccessKey,
+    RecoverAccessKey,
+)
 from keycluster.cluster.schema.region.backups import SetRecoveryKey, recovery_key_id
 from keycluster.cluster.schema.region.clock import ConfirmTime
 from keycluster.cluster.schema.region.custody import (
@@ -33,6 +38,7 @@ from keycluster.cluster.schema.region.members import (
 )
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.schema.region.restore import ConfirmRestore
+from keycluster.cluster.schema.replay.revocations import ReplayRevocation, Revocation
 from keycluster.cluster.wire.approvals import DESCRIPTION_CHARACTERS_MAX, Approver, Quorum
 from keycluster.cluster.wire.errors import UnsupportedOperationException
 from tests.support.cluster import related_regions as related
@@ -236,3 +242,20 @@ def test_a_drop_that_needs_no_approval_starts_no_deletion(has_quorum):
     primary.ok(CancelKeyDeletion(key))
     primary.ok(ScheduleKeyDeletion(key, 7))
     assert primary.key(key).deletion_at is not None
+
+
+def test_a_replayed_drop_starts_no_deletion():
+    regions = related.with_replicas(related.B)
+    regions.run(related.A, ScheduleKeyDeletion(related.KEY, 7))
+    primary = regions[related.A]
+    primary.ok(restore(primary), caller=primary.region_speaks)
+    replay = ReplayRevocation(Revocation.DROP_REPLICA, "", related.KEY, related.B, None, 0, "event")
+    assert primary.ok(replay, caller=caller_of(access_key_id=NEW_KEY))["Changed"]
+    assert primary.key(related.KEY).deletion_at is None
+
+
+def test_a_recovered_key_outlasts_the_thief_of_a_daily_key(machine):
+    machine.pass_time(1)
+    machine.ok(RecoverAccessKey(new_access_key(NEW_KEY, ACCOUNT, operator=True)), caller=machine.region_speaks)
+    assert machine.code(DeactivateAccessKey(NEW_KEY), caller=DAILY) == DENIED
+    machine.ok(DeactivateAccessKey(DAILY.access_key_id), caller=caller_of(access_key_id=NEW_KEY))
