@@ -91,7 +91,8 @@ ADDED_FLAGS: Final = {
 }
 """New flags of released commands that would otherwise make a released abbreviation ambiguous."""
 ADDED_IN_0_5: Final = {
-    **dict.fromkeys(("audit query", "audit usage", "audit verify"), ("--env-file",)),
+    **dict.fromkeys(("audit usage", "audit verify"), ("--env-file",)),
+    "audit query": ("--env-file", "--custody"),
     "region confirm-restore": ("--env-file", "--approvals"),
     **dict.fromkeys(
         ("access-key create", "node create-token", "iam issuer register", "service create"), ("--approvals",)
