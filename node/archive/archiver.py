@@ -130,8 +130,8 @@ class Archiver:
         """Compares the store with the chain, and returns once `condition` has the result. The caller sets a deadline.
 
         A follower that gets no lease within `LEASE_WAIT_S` checks nothing, because its chain may be outdated. The
-        leader first archives a segment, because an idle region wouldn't notice a new permission or encryption. It also
-        reads the snapshot again, and then the segments until `REREAD_S` has passed.
+        leader first archives a segment, because an idle region wouldn't notice a new permission or encryption. Each
+        node reads the snapshot again, and then the segments until `REREAD_S` has passed.
         """
         if self.destination.is_leader:
             await self._segments.flush()
@@ -241,7 +241,7 @@ class Archiver:
         fault = await self.destination.check_end(archive, chain)
         if fault is None and is_leader:
             fault = await self._checker.check(self.destination.timeline(archive), chain)
-        if fault is None and is_leader and self._rereads:
+        if fault is None and self._rereads:  # At every node: during an election, none may be the leader.
             until = trio.current_time() + REREAD_S
             fault = await ChainChecker(self._helpers).check(self.destination.timeline(archive), chain, until=until)
         if fault is not None:

@@ -323,3 +323,19 @@ def test_a_followers_requested_check_outlasts_a_lapse_of_its_lease(monkeypatch):
         scene.store.outage = None
 
     play(body)
+
+
+def test_a_followers_requested_check_covers_the_whole_chain(monkeypatch):
+    """During an election, no node may be the leader at the moment of its check."""
+    monkeypatch.setattr(archiver, "CHECK_EVERY_S", 300)
+
+    async def body(scene):
+        await scene.caught_up()
+        node = next(one for one in scene.region.nodes.values() if one is not scene.region.leader()).running
+        await scene.region.leader().running.archiver.check_now()  # So that none of its checks is due.
+        content = scene.store.objects.pop(name := scene.names("snapshots")[0])
+        await node.archiver.check_now()
+        assert "are missing" in str(node.archiver.condition().failure)
+        scene.store.objects[name] = content
+
+    play(body)
