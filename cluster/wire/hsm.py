@@ -18,9 +18,9 @@ from msgspec import Meta, Raw, Struct
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.frames import Failure, FrameMalformed
 
-HSM_LINK_VERSION: Final = 3
+HSM_LINK_VERSION: Final = 4
 """The link protocol's version. formats.md lists the changes in each."""
-FIRST_RELEASES: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0"}
+FIRST_RELEASES: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"}
 """The first release that has each version of the link protocol."""
 KEY_NAME_BYTES: Final = 16
 SEALED_OVERHEAD_BYTES: Final = 28

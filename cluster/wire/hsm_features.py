@@ -28,3 +28,5 @@ SHARE_NAMES: Final = LinkFeature(3, "A share records the label and id under whic
 USER_OPTIONS: Final = LinkFeature(3, "The officer can turn options on and off for each crypto user.")
 EXTRACTABLE_KEY_PAIRS: Final = LinkFeature(3, "A KMIP client's certificate can make its new key pairs extractable.")
 ROTATION: Final = LinkFeature(3, "The officer can replace the tenant's CA and the masking keys.")
+
+RESTRICTION_RECORDS: Final = LinkFeature(4, "A restriction has its own record, which a later grant must lift.")

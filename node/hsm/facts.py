@@ -47,6 +47,8 @@ KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
 MEMBER_CERTIFICATE: Final = b"member-certificate/"
 """The prefix of a member's name in the name of the `OBJECT` record that holds its certificate."""
+RESTRICTION: Final = b"restriction/"
+"""The prefix of the names of the `OBJECT` records of `state/restriction_records.py`."""
 KMIP_DESTRUCTION_STEP: Final = 1 << 44
 """The amount by which destroying a KMIP object raises its record's version. No other updates add up to this."""
 KMIP_KEY: Final = b"keycluster/kmip\x01"
@@ -202,6 +204,10 @@ def merge(known: dict[RecordId, Fact], facts: Iterable[Fact]) -> None:
 
 def is_kmip_object(fact: Fact) -> bool:
     return fact.kind is FactKind.OBJECT and fact.name.startswith(KMIP_OBJECT)
+
+
+def is_restriction(fact: Fact) -> bool:
+    return fact.kind is FactKind.OBJECT and fact.name.startswith(RESTRICTION)
 
 
 def has_key(fact: Fact) -> bool:

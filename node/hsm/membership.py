@@ -42,7 +42,7 @@ from keycluster.cluster.wire.hsm_officer import (
     UserStatus,
 )
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.facts import ACCESS_KINDS, content_of, is_kmip_object, without_key
+from keycluster.node.hsm.facts import ACCESS_KINDS, content_of, is_kmip_object, is_restriction, without_key
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
@@ -307,4 +307,5 @@ class MembershipCommands:
 
 
 def _is_access_record(fact: Fact) -> bool:
-    return fact.kind in ACCESS_KINDS or (fact.kind is FactKind.OBJECT and fact.name.startswith(RECORD_PREFIX))
+    is_certificate = fact.kind is FactKind.OBJECT and fact.name.startswith(RECORD_PREFIX)
+    return fact.kind in ACCESS_KINDS or is_certificate or is_restriction(fact)

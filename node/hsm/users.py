@@ -29,8 +29,10 @@ from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus,
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.passwords import Passwords
+from keycluster.node.hsm.state.member_reports import restrict
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import Permission
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 FAILURES_MAX: Final = 5
@@ -110,9 +112,7 @@ class PasswordLogins(ABC, Generic[U]):
 
     def _snapshot(self, name: str) -> UserSnapshot[U]:
         fact = self._sharing.store.get(self.kind, name.encode())
-        if fact is None:
-            return UserSnapshot(name, 0, None)
-        return UserSnapshot(name, fact.version, content_of(fact, self.record_type))
+        return UserSnapshot(name, 0 if fact is None else fact.version, self._record(name))
 
     def find(self, name: str) -> U | None:
         user = self._record(name)
@@ -265,6 +265,12 @@ class Users(PasswordLogins[UserFact]):
         super().__init__(sharing, others, entropy=entropy, helpers=helpers, clock=clock)
         self.clients: list[ClientSession] = []
 
+    def _record(self, name: str) -> UserFact | None:
+        user = super()._record(name)
+        if user is not None and Permission(self.kind, name.encode()).is_restricted(self._sharing.store):  # Rule H1.
+            return msgspec.structs.replace(user, is_deleted=True)
+        return user
+
     def is_shut_out(self, name: str) -> bool:
         """Whether the officer has deleted the user or KMIP client with this name.
 
@@ -331,11 +337,24 @@ class Users(PasswordLogins[UserFact]):
                 raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
             self._wrong.pop(name, None)
             base = self._snapshot(name)
-            return await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
+            permission = Permission(self.kind, name.encode())
+            lifts = permission.lifts(self._sharing.store, self._sharing.sign)
+            spread = await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
+            await self._sharing.learn(lifts)
+            return await self._spread_restrictions(permission, spread)
 
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
         """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
             base = self._snapshot(name)
             return await self._change_as_officer(base, UserFact(PasswordHash(b"", b""), base.epoch, is_deleted=True))
-        return await super().delete(name, check=check)
+        spread, permission = await super().delete(name, check=check), Permission(self.kind, name.encode())
+        if not name.startswith(KMIP_CLIENT):  # A `REVOCATION` record ends a KMIP client's certificates.
+            await restrict(self._sharing, permission)
+        return await self._spread_restrictions(permission, spread)
+
+    async def _spread_restrictions(self, permission: Permission, update: Spread) -> Spread:
+        """Sends a user's restriction records. Returns the members that lack them or the update that they belong to."""
+        if not (records := permission.records(self._sharing.store)):
+            return update
+        return Spread(tuple(sorted({*update.missing, *(await self._others.spread(*records)).missing})))

@@ -68,10 +68,11 @@ from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.state.durability import is_durable, require_durable
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
-from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.member_reports import require_version, restrict
 from keycluster.node.hsm.state.objects import RESTRICTION_STEP, Account, owner_of
 from keycluster.node.hsm.state.peer_connections import CATCH_UP_CHECK_S, RESPONSE_S_MAX, PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import Permission
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
 from keycluster.node.hsm.token.masking import Purpose
@@ -359,7 +360,7 @@ class ApplicationKeys:
             raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
     def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
-        """Signs a record. Its version is the time, so the later update wins even if this member lags."""
+        """Signs a record. Its version is the time, by which members before link version 4 order revocations too."""
         known = self._sharing.store.get(kind, name)
         steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
         time = max(self._now_ms(), time + (SHARE_VERSION_GAP if kind is FactKind.KEY_SHARE else 1))
@@ -486,8 +487,10 @@ class ApplicationKeys:
         if is_shared:
             return await self._share(account, name, other)
         await self._record_names([other])
-        record = await self._store(FactKind.KEY_SHARE, name + other.name.encode(), ShareFact(other.generation, False))
-        return self._durable(await self._others.spread(record))
+        permission = _share_permission(name, other)
+        record = await self._store(FactKind.KEY_SHARE, permission.name, ShareFact(other.generation, False))
+        await restrict(self._sharing, permission)
+        return self._durable(await self._others.spread(record, *permission.records(self._sharing.store)))
 
     async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
         """A share that is in effect must not look as if it had failed, so it stays provisional if members are lost."""
@@ -495,7 +498,7 @@ class ApplicationKeys:
             await self._others.require_current("the key wasn't shared")
         await self._record_names([other])
         record = await self._grant(account, name, other)
-        spread = await self._others.spread(record)
+        spread = await self._others.spread(record, *_share_permission(name, other).records(self._sharing.store))
         names = content_of(record, ShareFact).names
         if names is None or names.since < PROVISIONAL or not is_durable(self._sharing.azs(), missing=spread.missing):
             return spread
@@ -528,7 +531,10 @@ class ApplicationKeys:
         if not has_free_handle(self._objects, other, name):
             raise HsmRefusal(HsmCode.INVALID, f"{other.name} has another object with this key's PKCS #11 handle")
         names = names_for_share(self._objects, other, name, now=self._now_ms()) if has_names else None
-        return await self._store(FactKind.KEY_SHARE, record_name, ShareFact(other.generation, True, names))
+        lifts = _share_permission(name, other).lifts(self._sharing.store, self._sharing.sign)
+        record = await self._store(FactKind.KEY_SHARE, record_name, ShareFact(other.generation, True, names))
+        await self._sharing.learn(lifts)
+        return record
 
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
         """Deletes an object as its owner, or as the officer if `account` is None. Only the officer can force it.
@@ -578,8 +584,13 @@ class ApplicationKeys:
         await self._require_version(hsm_features.USER_OPTIONS.since, f"the option {option}")
         name, content = option_record_name(account.name, option), UserOptionFact(account.generation, is_allowed)
         record = self._sign(FactKind.USER_OPTION, name, content)
-        await self._sharing.learn([record])
-        return await self._others.spread(record)
+        permission, store = Permission(record.kind, name, account.generation), self._sharing.store
+        if is_allowed:
+            await self._sharing.learn([record, *permission.lifts(store, self._sharing.sign)])
+        else:
+            await self._sharing.learn([record])
+            await restrict(self._sharing, permission)
+        return await self._others.spread(record, *permission.records(store))
 
     # Key operations.
 
@@ -642,6 +653,10 @@ class ApplicationKeys:
 def _object_name(label: bytes, account: Account, nonce: bytes, member: NodeId) -> bytes:
     """Derives a name that no other account or member can produce, so that no object can replace or delete another."""
     return hashlib.sha256(msgspec.msgpack.encode((label, *account, nonce, member))).digest()[:KEY_NAME_BYTES]
+
+
+def _share_permission(key: bytes, recipient: Account) -> Permission:
+    return Permission(FactKind.KEY_SHARE, key + recipient.name.encode(), recipient.generation)
 
 
 def _require_everywhere(missing: Sequence[NodeId]) -> None:

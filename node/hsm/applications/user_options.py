@@ -10,6 +10,7 @@ from keycluster.cluster.wire.pkcs11 import CKM
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.state.record_store import RecordStore
+from keycluster.node.hsm.state.restriction_records import Permission
 
 
 def option_record_name(user: str, option: UserOption) -> bytes:
@@ -18,7 +19,9 @@ def option_record_name(user: str, option: UserOption) -> bytes:
 
 def has_option(store: RecordStore, account: Account, option: UserOption) -> bool:
     record = store.get(FactKind.USER_OPTION, option_record_name(account.name, option))
-    return record is not None and content_of(record, UserOptionFact) == UserOptionFact(account.generation, True)
+    if record is None or Permission(record.kind, record.name, account.generation).is_restricted(store):  # Rule H1.
+        return False
+    return content_of(record, UserOptionFact) == UserOptionFact(account.generation, True)
 
 
 def new_key_mechanisms(

@@ -100,12 +100,15 @@ class ManagedObject(Struct, frozen=True, array_like=True):
 
     def state(self, now_s: int) -> State:
         """Returns the state at `now_s`. It is derived from the dates, so it changes without a write."""
-        compromised = self.passed(Name.COMPROMISE_DATE, now_s)
+        # Rule H2: Revoke writes its member's time. If that clock is two hours fast and the date were compared here, the
+        # other members would keep encrypting for two hours.
+        compromised = self.value(Name.COMPROMISE_DATE) is not None
+        is_revoked = find(self.attributes, Name.REVOCATION_REASON) is not None
         if self.value(Name.DESTROY_DATE) is not None:
             return State.DESTROYED_COMPROMISED if compromised else State.DESTROYED
         if compromised:
             return State.COMPROMISED
-        if self.passed(Name.DEACTIVATION_DATE, now_s):
+        if is_revoked or self.passed(Name.DEACTIVATION_DATE, now_s):
             return State.DEACTIVATED
         return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, now_s) else State.PRE_ACTIVE
 

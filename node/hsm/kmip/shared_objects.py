@@ -2,6 +2,7 @@
 
 The record with the highest version wins, whichever member wrote it. Deactivation, compromise and destruction each raise
 the version by far more than the one before, so they win over lesser concurrent updates on other members.
+Sensitive and Extractable don't depend on that order (`state/restriction_records.py`).
 
 A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
 or out of space fails the request before anything has changed. If the second fails, a new object stays withheld (hidden
@@ -23,18 +24,22 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FACT_BYTES_MAX, Fact, FactKind
 from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, KMIP_OBJECT, is_kmip_object
 from keycluster.node.hsm.keys import refusal_of
+from keycluster.node.hsm.kmip.attributes import STRICTER, Name, with_value
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
-from keycluster.node.hsm.kmip.spec import ResultReason
+from keycluster.node.hsm.kmip.spec import ResultReason, Tag
+from keycluster.node.hsm.kmip.ttlv import boolean
 from keycluster.node.hsm.state.durability import require_durable
-from keycluster.node.hsm.state.member_reports import write_report
+from keycluster.node.hsm.state.member_reports import restrict, write_report
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import Permission
 from keycluster.node.hsm.token.interface import TokenError
 
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"
 INDEXED_AT_ONCE: Final = 64
 """Number of records to index before yielding to other tasks. Takes a few milliseconds."""
+_SINCE_CREATION: Final = {Name.SENSITIVE: Name.ALWAYS_SENSITIVE, Name.EXTRACTABLE: Name.NEVER_EXTRACTABLE}
 
 
 class VersionStep(IntEnum):
@@ -73,7 +78,13 @@ class SharedObjects:
         """Returns the object's current state, or None if it doesn't exist or is known to be in only one AZ."""
         store = self._sharing.store
         fact = store.get(FactKind.OBJECT, _name(uid))
-        return None if fact is None or (store.is_withheld(fact) and not even_withheld) else _read(fact)
+        if fact is None or (store.is_withheld(fact) and not even_withheld) or (kept := _read(fact)) is None:
+            return None
+        for flag, value in STRICTER.items():
+            if Permission(fact.kind, fact.name, flag).is_restricted(store) and kept.number(flag) != value:  # Rule H1.
+                attributes = with_value(kept.attributes, flag, boolean(Tag.ATTRIBUTE_VALUE, value))
+                kept = msgspec.structs.replace(kept, attributes=attributes)
+        return kept
 
     @property
     def lacks_keys(self) -> bool:
@@ -154,10 +165,21 @@ class SharedObjects:
             tombstone = sharing.store.get(FactKind.OBJECT_DELETED, token_key)
             self._not_durable[uid] = _PendingRevocation(weight, () if tombstone is None else (tombstone,))
             await self.confirm(uid, weight)
-        elif not await self._tell([fact]) & self._in_other_azs():
+        elif not await self._tell([*await self._record_restrictions(fact), fact]) & self._in_other_azs():
             raise _too_few_copies()
         if sharing.store.get(FactKind.OBJECT, name) != fact:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
+
+    async def _record_restrictions(self, fact: Fact) -> list[Fact]:
+        """Returns the records of the restrictions that an object got after its creation. Stores any that is missing."""
+        kept, store, records = _read(fact), self._sharing.store, list[Fact]()
+        for flag, since_creation in _SINCE_CREATION.items():
+            if kept is not None and kept.number(flag) == STRICTER[flag] and not kept.number(since_creation):
+                permission = Permission(fact.kind, fact.name, flag)
+                if not permission.is_restricted(store):
+                    await restrict(self._sharing, permission)
+                records += permission.records(store)
+        return records
 
     async def probe(self) -> None:
         """Raises `HsmRefusal` unless a member in another AZ can write to its disk."""

@@ -8,7 +8,15 @@ import trio
 
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm.facts import MEMBER_CERTIFICATE, RecordId, is_kmip_object, is_news, merge, without_key
+from keycluster.node.hsm.facts import (
+    MEMBER_CERTIFICATE,
+    RecordId,
+    is_kmip_object,
+    is_news,
+    is_restriction,
+    merge,
+    without_key,
+)
 from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm_link import HsmLink
 
@@ -66,5 +74,11 @@ class MemberRecords:
 
 def summary(records: Iterable[Fact]) -> str:
     """Counts records by kind, as in `KMIP objects: 96, keys: 1`."""
-    counts = Counter("KMIP objects" if is_kmip_object(record) else _NOUNS[record.kind] for record in records)
+    counts = Counter(map(_noun, records))
     return ", ".join(f"{noun}: {count:,}" for noun, count in counts.most_common())
+
+
+def _noun(record: Fact) -> str:
+    if is_restriction(record):
+        return "restrictions"
+    return "KMIP objects" if is_kmip_object(record) else _NOUNS[record.kind]

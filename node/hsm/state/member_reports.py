@@ -10,15 +10,19 @@ import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import FIRST_RELEASES, HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import Permission
 
 PREFIX: Final = b"member/"
 VERSION_NAME: Final = b"cluster"
+UNREPORTED: Final = 1
+"""The link version whose members write no report."""
 
 
 class MemberReport(Struct, frozen=True, array_like=True):
@@ -33,7 +37,16 @@ async def write_report(sharing: ReplicatedState) -> Fact:
 
 def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
     record = sharing.store.get(FactKind.OBJECT, PREFIX + node.encode())
-    return 1 if record is None else content_of(record, MemberReport).link_version
+    return UNREPORTED if record is None else content_of(record, MemberReport).link_version
+
+
+async def restrict(sharing: ReplicatedState, permission: Permission) -> None:
+    """Stores a restriction record, unless a member may run a release whose grants wouldn't lift it."""
+    versions = {reported_version(sharing, node) for node in sharing.others()}
+    if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
+        versions.discard(UNREPORTED)  # Link version 1 gets no records any more, so this member has only just joined.
+    if all(version >= hsm_features.RESTRICTION_RECORDS.since for version in versions):
+        await sharing.learn([permission.restriction(sharing.store, sharing.me.node, sharing.sign)])
 
 
 async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerConnections) -> str:

@@ -19,6 +19,7 @@ from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, SharedNames, ShareFact
 from keycluster.node.hsm.facts import RecordId, RecordSigner, content_of, is_news, merge
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
+from keycluster.node.hsm.state.restriction_records import Permission, restricted_name
 from keycluster.node.hsm.token.interface import MaskedKey, Token, TokenError
 
 OBJECT_KINDS: Final = (
@@ -100,6 +101,12 @@ class ApplicationObjects:
         for kind in OBJECT_KINDS:
             for record in self._store.of(kind):
                 self._index(record)
+
+    def note_restrictions(self, records: Sequence[Fact]) -> None:
+        """Updates the index for the shares that these newly stored records restrict, or no longer restrict."""
+        for record in records:
+            if share := self._store.get(FactKind.KEY_SHARE, restricted_name(record, FactKind.KEY_SHARE)):
+                self._index(share)
 
     def attributes_version(self, name: bytes) -> int:
         """Returns the time of the last change to an object's attributes, in milliseconds."""
@@ -206,7 +213,9 @@ class ApplicationObjects:
             stored.attributes = content_of(record, Attributes)
         else:
             user = record.name[KEY_NAME_BYTES:].decode()
-            stored.shares[user] = content_of(record, ShareFact)
+            share = content_of(record, ShareFact)
+            is_revoked = Permission(record.kind, record.name, share.generation).is_restricted(self._store)  # Rule H1.
+            stored.shares[user] = ShareFact(share.generation, False) if is_revoked else share
             self.shared[user].add(name)
 
     def _forget(self, name: bytes) -> None:

@@ -197,9 +197,9 @@ class PeerConnections:
         told = await self.ask(TakeFacts(tuple(records), self._sharing.chain.id), Taken, only=only)
         return {node for node, taken in told.items() if not taken.refused}
 
-    async def spread(self, record: Fact) -> Spread:
-        """Sends a record to all other members. The result lists those that haven't acknowledged it."""
-        return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell([record]))))
+    async def spread(self, *records: Fact) -> Spread:
+        """Sends records to all other members. The result lists those that haven't acknowledged them."""
+        return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell(records))))
 
     async def ask(
         self,

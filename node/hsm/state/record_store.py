@@ -37,7 +37,7 @@ from keycluster.cluster.store.structure import check_structure
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.hsm.facts import RecordId, is_news
+from keycluster.node.hsm.facts import RecordId, is_news, is_restriction
 
 FILE_NAME: Final = "facts.db"
 DAMAGED_NAME: Final = "damaged"
@@ -118,6 +118,8 @@ class RecordStore:
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
+        self.restrictions: dict[bytes, set[bytes]] = {}
+        """The names of restriction records, even erased ones, by the part before the member's name."""
         self.set_aside: dict[RecordId, Fact] = {}
         self._nonces: dict[tuple[int, bytes], bytes] = {}
         """The nonce of each committed row. It identifies the row's version, so a verification finds lost writes."""
@@ -272,6 +274,8 @@ class RecordStore:
         name = record.kind, record.name
         self._records[name], self.stored_at[name] = (place, record), stored_at
         self._order.append((place, name))
+        if is_restriction(record):
+            self.restrictions.setdefault(record.name.rpartition(b"/")[0], set()).add(record.name)
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
         return [record.name for record in change.records if self.is_withheld(record)]

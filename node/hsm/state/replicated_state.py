@@ -375,6 +375,7 @@ class ReplicatedState:
                     keys={material: self._first_state(record) for material, record in made.items()},
                 )
             )
+        self.objects.note_restrictions(news)
         for record in made.values():
             self._note_key(record)
         for name in deleted:

@@ -5,7 +5,7 @@ provided the second copy, and so can one that joined unknown to the rotation. So
 destroyed until the officer decides. Other updates are undone, and listed so that the officer can repeat them.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from keycluster.cluster.types import NodeId
@@ -24,6 +24,7 @@ from keycluster.node.hsm.facts import (
 )
 from keycluster.node.hsm.state.adoption import is_undone
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import restricted_name
 from keycluster.node.identity.pki import public_key_of
 
 SET_ASIDE_TEXT: Final = "it has set aside updates from its absence: run `keycluster hsm rotate --resume`"
@@ -79,12 +80,19 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
     if keep:
-        keys = [record for record in state.store.set_aside.values() if _is_new_key(record, state)]
+        keys = _new_keys(state.store.set_aside.values(), state)
         result = await state.learn([_vouched_for(record, state) for record in keys])
         if failures := result.refused + result.postponed:
             raise HsmRefusal(HsmCode.NOT_READY, f"a key that was set aside can't be kept: {failures[0]}")
     await state.objects.remove_unrecorded([name for kind, name in settled if kind is FactKind.APPLICATION_OBJECT])
     await state.forget_set_aside(settled)
+
+
+def _new_keys(records: Collection[Fact], state: ReplicatedState) -> list[Fact]:
+    """Returns the records of the keys that this member lacks, with the restrictions of the KMIP objects among them."""
+    keys = [record for record in records if _is_new_key(record, state)]
+    names = {record.name for record in keys}
+    return [*(record for record in records if restricted_name(record, FactKind.OBJECT) in names), *keys]
 
 
 def _vouched_for(record: Fact, state: ReplicatedState) -> Fact:

@@ -6,7 +6,8 @@ they are acknowledged, and afterwards the only excuse is the loss of their last 
 A seed fixes the sequence of steps, which run in virtual time. One seed also runs on real sockets, where the members'
 own polling interleaves with them freely. `HSM_MODEL_SEEDS=50` runs more seeds.
 
-A new step is a method of `Model` with an entry in `WEIGHTS`; a new kind of item goes to `model_items.py`.
+A new step is a method of `Model` with an entry in `WEIGHTS`; a new kind of item goes to `model_items.py`. A *scenario*
+is a step that lines up faults which rarely coincide by chance. Each also runs alone, on a new cluster.
 """
 
 import os
@@ -36,7 +37,8 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
 from keycluster.node.hsm.facts import masking_generation
-from keycluster.node.hsm.kmip.spec import Operation
+from keycluster.node.hsm.kmip.spec import Operation, RevocationReason
+from keycluster.node.hsm.kmip.ttlv import date, text
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster
@@ -51,16 +53,20 @@ from tests.support.full import FULL
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.node.hsm.custody import begin, lose_and_restore, send, set_recovery_key
-from tests.support.node.hsm.kmip.kmip_cluster import call, create, name, named
+from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, create, name, named
 from tests.support.node.hsm.model_items import (
     NONCE,
     ApplicationKey,
     CryptoUser,
     Item,
     Key,
+    KmipActiveState,
+    KmipExport,
     KmipObject,
+    KmipPermission,
     Share,
     State,
+    kmip_revoke,
     region_at,
     session_of,
     succeeds,
@@ -71,6 +77,7 @@ SEEDS = int(os.environ.get("HSM_MODEL_SEEDS", "30" if FULL else "3"))
 STEPS = 120
 REAL_STEPS = STEPS if FULL else 40
 LIVING_MAX = 4
+CLOCK_ERROR_S = 7_200
 
 
 @dataclass
@@ -154,29 +161,39 @@ class Model:
 
     # Clients.
 
-    async def make_key(self) -> None:
-        key, node = Key(self.random.randbytes(16)), self.serving()
+    async def make_key(self, node=None) -> None:
+        key, node = Key(self.random.randbytes(16)), node or self.serving()
         if node and await succeeds(node, region_at(node), MakeKey(key.name)):
             [sealed] = await node.commands.use(region_at(node), [Encrypt(key.name, key.name, b"")], [b""])
             key.ciphertext = sealed.content
             assert min(map(masking_generation, node.sharing.keys[key.name].values())) >= self.completed
             self.acknowledge(key)
 
-    async def create_object(self) -> None:
-        label, node = self.random.randbytes(8).hex(), self.serving()
+    async def create_object(self, node=None, kind=None) -> None:
+        kind = kind or self.random.choice([KmipObject, KmipExport, KmipActiveState])
+        dates = [] if kind is KmipObject else [attribute("Activation Date", date(0, 0))]
+        label, node = self.random.randbytes(8).hex(), node or self.serving()
         if node is None:
             return
-        answer = await call(node, *create(name(label)))
+        answer = await call(node, *create(name(label), *dates))
         if answer.refusal is not None:
             assert (await call(node, Operation.LOCATE, [name(label)])).payload == ()
             self.failed_names.append(label)
             return
-        made = KmipObject(answer.payload[-1].value)
+        made = kind(answer.payload[-1].value)
         made.content = (await call(node, Operation.GET, [named(made.uid)])).payload
         self.acknowledge(made)
 
-    async def generate_key(self) -> None:
-        nonce, node = self.random.randbytes(16), self.serving()
+    async def update_object(self) -> None:
+        """Writes a new version of a KMIP object, at a member that may have missed a restriction."""
+        item, node = self.pick_item(lambda item: isinstance(item, KmipPermission)), self.serving()
+        if item and node:
+            await call(node, Operation.ADD_ATTRIBUTE, [named(item.uid), attribute("x-note", text(0, "note"))])
+            if isinstance(item, KmipExport):
+                await kmip_revoke(node, item.uid, RevocationReason.KEY_COMPROMISE)
+
+    async def generate_key(self, node=None) -> None:
+        nonce, node = self.random.randbytes(16), node or self.serving()
         if node is None:
             return
         request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
@@ -189,35 +206,45 @@ class Model:
         [sealed] = await node.commands.use_keys(replace(self.owner), [UseKey(key.name, operation)])
         self.acknowledge(ApplicationKey(self.owner, key.name, sealed.content))
 
-    async def share(self) -> None:
+    async def share(self, node=None, key=None) -> None:
         """Shares a key, perhaps again, at a member that may have missed the previous update."""
-        key = self.pick_item(lambda item: isinstance(item, ApplicationKey) and item.state is State.LIVE)
-        node = self.serving()
+        key = key or self.pick_item(lambda item: isinstance(item, ApplicationKey) and item.state is State.LIVE)
+        node = node or self.serving()
         if not key or not node:
             return
         share = Share(key, self.guest)
         is_repetition = share.is_at(node)  # It writes nothing, so a revocation that the member has missed stands.
         if await succeeds(node, self.owner, ShareKey(key.name, self.guest.user, True)) and not is_repetition:
-            share.version = share.record_at(node).version
+            share.version, share.lifted = share.record_at(node).version, share.restrictions_at(node)
             assert await share.is_served(node)
+            if any(map(share.is_revoked_at, self.living.values())):  # It lifts no revocation that it hasn't seen.
+                share.state = State.REVOKING
             self.keep([*(item for item in self.items if not (isinstance(item, Share) and item.key is key)), share])
             self.counts["Share"] += 1
 
-    async def revoke(self, kinds=(Key, KmipObject, ApplicationKey)) -> None:
+    async def revoke(self, kinds=(Key, KmipObject, KmipPermission, ApplicationKey)) -> None:
         item = self.pick_item(lambda item: isinstance(item, kinds) and item.state is not State.REVOKED)
         if item and (node := self.serving()):
-            was_there, item.state = item.is_at(node), State.REVOKING
-            if await item.revoke(node):
-                self.acknowledge_revocation(item, node.sharing.azs())
-            else:
-                self.counts["revocations that failed"] += 1
+            await self._revoke(node, item)
+
+    async def _revoke(self, node: HsmNode, item: Item) -> None:
+        was_there, item.state = item.is_at(node), State.REVOKING
+        if await item.revoke(node):
+            self.acknowledge_revocation(item, node.sharing.azs())
+        else:
+            self.counts["revocations that failed"] += 1
+        if not isinstance(item, KmipExport):  # Modify Attribute has no effect without a second AZ.
             assert not (was_there and await item.is_served(node)), "it takes effect wherever it arrives"
-            self.keep(self.items)
+        self.keep(self.items)
 
     async def unshare(self) -> None:
         await self.revoke(Share)
 
     # Faults.
+
+    async def set_clocks(self) -> None:
+        for node in self.living.values():
+            self.cluster.clock_errors_s[node.config.node] = self.random.choice([-CLOCK_ERROR_S, 0, CLOCK_ERROR_S])
 
     async def cut(self) -> None:
         one = self.pick(self.living)
@@ -467,6 +494,50 @@ class Model:
         await self.heal()
         await set_recovery_key(self.officer, self.cluster, version=2**40 + self.counts["restored"])
 
+    # Scenarios.
+
+    async def _three_azs(self) -> list[HsmNode]:
+        """Ends all faults, and returns a member of each AZ."""
+        self.cluster.clock_errors_s.clear()
+        await self.heal()
+        for az in sorted({*"abc"} - {node.config.az for node in self.living.values()}):
+            await self._join(az)
+            await self._until_settled()
+        return self.random.sample(list({node.config.az: node for node in self.living.values()}.values()), 3)
+
+    async def _isolate(self, *nodes: HsmNode) -> None:
+        side = {place for place, node in self.living.items() if node in nodes}
+        for one in side:
+            for other in self.living.keys() - side:
+                await self.cluster.cut(one, other)
+
+    async def update_after_missed_restriction(self) -> None:
+        a, _, c = await self._three_azs()
+        await self.create_object(a, KmipExport)
+        await self._isolate(c)
+        await self._revoke(a, item := self.items[-1])
+        await kmip_revoke(c, item.uid, RevocationReason.KEY_COMPROMISE)
+        await self.heal()
+
+    async def unshare_after_missed_share(self) -> None:
+        a, b, c = await self._three_azs()
+        self.cluster.clock_errors_s[a.config.node] = CLOCK_ERROR_S
+        await self.generate_key(a)
+        await self._isolate(c)
+        await self.share(a, key := self.items[-1])
+        await succeeds(c, self.owner, ShareKey(key.name, self.guest.user, False))
+        self.items[-1].state = State.REVOKED  # It isn't durable, but no member is lost.
+        await self.heal()
+        await self.share(b, key)
+        await self.heal()
+
+    async def revoke_with_fast_clock(self) -> None:
+        a, _, _ = await self._three_azs()
+        self.cluster.clock_errors_s[a.config.node] = CLOCK_ERROR_S
+        await self.create_object(a, KmipActiveState)
+        await self._revoke(a, self.items[-1])
+        await self.heal()
+
     # Checks.
 
     def _is_held(self, item: Item) -> bool:
@@ -498,7 +569,7 @@ class Model:
             if item.state is State.REVOKING:
                 item.state = State.REVOKED if item.is_revoked_at(next(iter(self.living.values()))) else State.LIVE
             for node in self.living.values():
-                assert await item.is_served(node) is (item.state is State.LIVE), (item, node.config.node)
+                assert await item.is_served(node) is (item.state is State.LIVE), f"wrongly served or refused: {item}"
         for node in self.living.values():
             keys = node.application_keys.objects(Account(self.owner.user, 1))
             assert self.failed_labels.isdisjoint(key.attributes.label for key in keys)
@@ -517,17 +588,25 @@ class Model:
             return all(map(item.is_held_by, nodes)) and len(set(map(item.is_revoked_at, nodes))) == 1
 
         await self.cluster.until_all_serve()
-        await self.cluster.until(lambda: all(map(is_settled, self.items)))
+        with suppress(TimeoutError):
+            await self.cluster.until(lambda: all(map(is_settled, self.items)))
+        for item in self.items:
+            assert is_settled(item), f"{type(item).__name__} isn't {item.state.name} at every member"
         await self.cluster.until(lambda: not any(node.sharing.objects._merging.locked() for node in nodes))
 
 
+SCENARIOS = [
+    Model.update_after_missed_restriction,
+    Model.unshare_after_missed_share,
+    Model.revoke_with_fast_clock,
+]
 WEIGHTS = {
     Model.make_key: 6, Model.create_object: 8, Model.generate_key: 10, Model.share: 8, Model.create_user: 6,
     Model.revoke: 8, Model.unshare: 5, Model.revoke_as_officer: 3, Model.revoke_user: 4, Model.reset_user: 3,
     Model.cut: 3, Model.partition: 3, Model.reconnect: 3, Model.stop: 2, Model.start: 3, Model.lose: 2,
     Model.join: 4, Model.remove: 3, Model.remove_lost: 1, Model.back_up: 3, Model.restore: 2, Model.heal: 2,
     Model.rotate: 3, Model.resume_rotation: 1, Model.use_retired_ca: 2, Model.lose_rotation: 1,
-    Model.delay_rotation: 1,
+    Model.delay_rotation: 1, Model.update_object: 4, Model.set_clocks: 3, **dict.fromkeys(SCENARIOS, 0.4),
 }  # fmt: skip
 
 
@@ -554,3 +633,14 @@ async def test_nothing_acknowledged_is_lost_and_nothing_revoked_comes_back(
         await model.heal()
         print("counts", dict(model.counts))
         assert model.counts["Key"] + model.counts["KmipObject"] + model.counts["ApplicationKey"]
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.usefixtures("quick_polls")
+async def test_scenario(tmp_path: Path, scenario) -> None:
+    async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        model = Model(cluster, 0)
+        await model.set_up()
+        await scenario(model)

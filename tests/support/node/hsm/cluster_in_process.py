@@ -20,8 +20,9 @@ from pathlib import Path
 import trio
 
 from keycluster.cluster.environment import DialError, Environment, TlsIdentity
-from keycluster.cluster.types import NodeId
+from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
+from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.config import ListenerConfig, SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.officer import Officer
@@ -81,6 +82,19 @@ class Partitioned:
         return stream
 
 
+class WrongClock:
+    """One machine's clock, whose time of day is off by its entry in `errors_s`."""
+
+    def __init__(self, clock, errors_s: dict[str, int], machine: str) -> None:
+        self._clock, self._errors_s, self._machine = clock, errors_s, machine
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._clock, name)
+
+    def wall(self) -> int:
+        return self._clock.wall() + self._errors_s.get(self._machine, 0) * SECOND
+
+
 class HsmCluster:
     """An in-process HSM cluster. Create it with `hsm_cluster`."""
 
@@ -92,7 +106,10 @@ class HsmCluster:
         environment: Environment,
         token_kind: TokenKind = TokenKind.SOFTWARE,
     ) -> None:
-        self.environment = environment
+        self.clock_errors_s: dict[str, int] = {}
+        """The amount by which a clock is fast, by the member's name or `OFFICER`."""
+        self._clock = environment.clock
+        self.environment = replace(environment, clock=WrongClock(self._clock, self.clock_errors_s, OFFICER))
         self.tenant = tenant
         self.cluster_id = tenant.cluster_id
         self.tenant_ca = tenant.ca
@@ -202,7 +219,8 @@ class HsmCluster:
             yield link
 
     def _open(self, config: HsmConfig) -> Running:
-        environment = replace(self.environment, network=Partitioned(self, config.node))
+        clock = WrongClock(self._clock, self.clock_errors_s, config.node)
+        environment = replace(self.environment, network=Partitioned(self, config.node), clock=clock)
         disk, entropy = environment.disk, environment.entropy
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
         store = open_records(config, secrets, disk=disk, entropy=entropy)

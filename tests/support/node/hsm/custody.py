@@ -67,7 +67,7 @@ async def set_recovery_key(officer, cluster, version=1):
     )
 
 
-async def begin(cluster, *, officer=None, remove=(), renewal_s=3_600, save=lambda _tenant: None):
+async def begin(cluster, *, officer=None, remove=(), renewal_s=86_400, save=lambda _tenant: None):
     """Replaces the CA and the recovery key. The cluster's later clients get the new CA. Returns the officer."""
     officer, environment = officer or cluster.officer, cluster.environment
     plan = await plan_rotation(officer, remove=remove, now_s=environment.clock.wall() // SECOND)

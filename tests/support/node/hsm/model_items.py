@@ -12,12 +12,16 @@ from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RevokeCertificate
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import KMIP_OBJECT, content_of
-from keycluster.node.hsm.kmip.shared_objects import VersionStep
-from keycluster.node.hsm.kmip.spec import Operation, ResultReason
+from keycluster.node.hsm.kmip.attributes import STRICTER
+from keycluster.node.hsm.kmip.shared_objects import SharedObjects, VersionStep
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, Tag
+from keycluster.node.hsm.kmip.spec import State as KmipState
+from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, structure, text
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, ClientCertificate
+from keycluster.node.hsm.state.restriction_records import Permission
 from tests.support.node.hsm.applications import PASSWORD
-from tests.support.node.hsm.kmip.kmip_cluster import call, named
+from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, named
 
 NONCE = bytes(12)
 
@@ -122,6 +126,58 @@ class KmipObject(Item):
 
 
 @dataclass
+class KmipPermission(Item):
+    """Something that a client may do with a KMIP key, until it restricts the key."""
+
+    uid: str
+    content: object = None
+
+    def object_at(self, node: HsmNode):
+        return SharedObjects(node.sharing, node.others).get(self.uid)
+
+    def is_at(self, node):
+        return self.object_at(node) is not None
+
+
+class KmipExport(KmipPermission):
+    """Get, which either Extractable or Sensitive ends."""
+
+    @property
+    def flag(self) -> str:
+        return sorted(STRICTER)[int(self.uid[0], 16) % 2]
+
+    def is_revoked_at(self, node):
+        return self.is_at(node) and self.object_at(node).number(self.flag) == STRICTER[self.flag]
+
+    async def is_served(self, node):
+        return (await call(node, Operation.GET, [named(self.uid)])).payload == self.content
+
+    async def revoke(self, node):
+        fields = [named(self.uid), attribute(self.flag, boolean(0, STRICTER[self.flag]))]
+        return (await call(node, Operation.MODIFY_ATTRIBUTE, fields)).refusal is None
+
+
+class KmipActiveState(KmipPermission):
+    """Encryption, which Revoke ends."""
+
+    def is_revoked_at(self, node):
+        return self.is_at(node) and self.object_at(node).value("Revocation Reason") is not None
+
+    async def is_served(self, node):
+        answer = await call(node, Operation.GET_ATTRIBUTES, [named(self.uid), text(Tag.ATTRIBUTE_NAME, "State")])
+        return attribute("State", enumeration(0, KmipState.ACTIVE)) in answer.payload
+
+    async def revoke(self, node):
+        reasons = RevocationReason.SUPERSEDED, RevocationReason.KEY_COMPROMISE
+        return await kmip_revoke(node, self.uid, reasons[int(self.uid[0], 16) % 2])
+
+
+async def kmip_revoke(node: HsmNode, uid: str, reason: RevocationReason) -> bool:
+    fields = [named(uid), structure(Tag.REVOCATION_REASON, enumeration(Tag.REVOCATION_REASON_CODE, reason))]
+    return (await call(node, Operation.REVOKE, fields)).refusal is None
+
+
+@dataclass
 class ApplicationKey(Item):
     owner: ClientSession
     name: bytes
@@ -158,12 +214,22 @@ class Share(Item):
     recipient: ClientSession
     version: int = 0
     """The version of the record that granted it. Older records are about an earlier share of the same key."""
+    lifted: dict[bytes, int] = field(default_factory=dict)
+    """The versions of the restriction records at the member that granted it."""
+
+    def restrictions_at(self, node: HsmNode) -> dict[bytes, int]:
+        permission = Permission(FactKind.KEY_SHARE, self.key.name + self.recipient.user.encode(), 1)
+        return {record.name: record.version for record in permission.records(node.sharing.store)}
 
     def record_at(self, node: HsmNode):
         return node.sharing.store.get(FactKind.KEY_SHARE, self.key.name + self.recipient.user.encode())
 
     def _is_shared_at(self, node: HsmNode) -> bool | None:
-        record = self.record_at(node)
+        record, known = self.record_at(node), self.restrictions_at(node)
+        if any(version % 2 and version > self.lifted.get(name, 0) for name, version in known.items()):
+            return False
+        if any(known.get(name, 0) < version for name, version in self.lifted.items()):
+            return None
         return None if record is None or record.version < self.version else content_of(record, ShareFact).is_shared
 
     def is_at(self, node):
