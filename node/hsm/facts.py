@@ -47,6 +47,8 @@ KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
 MEMBER_CERTIFICATE: Final = b"member-certificate/"
 """The prefix of a member's name in the name of the `OBJECT` record that holds its certificate."""
+MEMBER_REPORT: Final = b"member/"
+"""The same for the record that holds its link version."""
 RESTRICTION: Final = b"restriction/"
 """The prefix of the names of the `OBJECT` records of `state/restriction_records.py`."""
 KMIP_DESTRUCTION_STEP: Final = 1 << 44

@@ -86,7 +86,6 @@ class HsmNode:
             store=store,
             token=self.token,
             disk=disk,
-            clock=clock,
             signer=RecordSigner(secrets.cluster_id, secrets.node, secrets.private_key),
             encryptions_max=encryptions_max,
         )

@@ -303,9 +303,7 @@ async def member_parts(
                 await nursery.start(token.run)
                 yield (
                     token,
-                    ReplicatedState(
-                        secrets.membership, store=store, token=token, disk=disk, clock=environment.clock, signer=signer
-                    ),
+                    ReplicatedState(secrets.membership, store=store, token=token, disk=disk, signer=signer),
                 )
             # Re-raised below, outside the nursery, which would wrap it in a group.
             except Exception as error:  # noqa: BLE001

@@ -10,6 +10,7 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
 from keycluster.node.hsm.facts import (
     MEMBER_CERTIFICATE,
+    MEMBER_REPORT,
     RecordId,
     is_kmip_object,
     is_news,
@@ -17,7 +18,6 @@ from keycluster.node.hsm.facts import (
     merge,
     without_key,
 )
-from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm_link import HsmLink
 
 PAGE_S_MAX: Final = 60.0
@@ -67,7 +67,7 @@ class MemberRecords:
 
     def lacks(self, record: Fact) -> bool:
         """Whether `record` has information that this replica lacks, and that would be lost without it."""
-        if record.kind is FactKind.OBJECT and record.name.startswith((member_reports.PREFIX, MEMBER_CERTIFICATE)):
+        if record.kind is FactKind.OBJECT and record.name.startswith((MEMBER_REPORT, MEMBER_CERTIFICATE)):
             return False  # These are of use only while their own member exists.
         return is_news(record, self.get)
 

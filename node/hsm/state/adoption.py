@@ -15,6 +15,7 @@ from keycluster.cluster.wire.hsm_facts import (
 )
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.facts import (
+    MEMBER_REPORT,
     RecordId,
     RecordRefused,
     check_record,
@@ -50,8 +51,8 @@ def adoption(
     """Returns the update that stores a longer chain, with those of `records` that its CA has signed.
 
     It erases the retired CA's records, but sets aside the changes of membership that the new CA doesn't know, and the
-    records of such members. A member that missed the rotation also sets aside the records that the retired CA may have
-    caused. A withdrawn record may have superseded a restriction, so the same update stores the replacements from
+    records of such members. A member that missed the rotation also sets aside all records that its peer lacks.
+    A withdrawn record may have superseded a restriction, so the same update stores the replacements from
     `source`. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
@@ -62,7 +63,7 @@ def adoption(
     before, after = _identity_keys(store.of(FactKind.MEMBER)), _identity_keys(signed)
     if me not in after:
         raise RecordRefused(f"the new CA doesn't know the member {me}")
-    began = chain.rotations[sum(1 for _ in store.of(FactKind.ROTATION))].time
+    own_report = FactKind.OBJECT, MEMBER_REPORT + me.encode()  # The member may have been upgraded while it was away.
 
     def is_foreign(record: Fact) -> bool:
         return record.origin == OFFICER or before.get(record.origin) != after.get(record.origin)
@@ -71,8 +72,7 @@ def adoption(
     withdrawn = {
         name: record
         for name, record in own.items()
-        if name not in written
-        and (is_foreign(record) or _is_suspect(record, source, is_later=store.stored_at[name] >= began))
+        if name not in written and name != own_report and (is_foreign(record) or _is_suspect(record, source))
     }
     must_reread = any(record.origin != OFFICER for record in withdrawn.values())
     kept = {name: record for name, record in own.items() if name not in withdrawn} | written
@@ -111,14 +111,16 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
     return retired.version > current.version and not new.is_removed and (old.is_removed or old.address != new.address)
 
 
-def _is_suspect(record: Fact, source: AdoptionSource | None, *, is_later: bool) -> bool:
-    """Whether a record must be set aside. `is_later` says that the member stored it after the rotation's time."""
+def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
+    """Whether a record must be set aside, because this member missed the rotation and its peer lacks the record."""
+    # Rule H3: the record's age doesn't count. If records from before the rotation's time were kept:
+    #   1. The officer, whose clock is two hours fast, rotates while C is cut off.
+    #   2. The retired CA deletes a key at C, which by C's clock is before the rotation.
+    #   3. C returns and spreads the deletion, and all members destroy the key.
     if source is None or not source.was_missed:
         return False
-    # The officers didn't see a quorum setting that only this member has, however old it is.
     peers = source.peer_records.get((record.kind, record.name))  # The peer may have signed a kept key's records again.
-    is_vouched_for = peers is not None and (peers.version, peers.content) == (record.version, record.content)
-    return not is_vouched_for and (is_later or record.kind is FactKind.QUORUM)
+    return peers is None or (peers.version, peers.content) != (record.version, record.content)
 
 
 def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:

@@ -14,12 +14,11 @@ from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import FIRST_RELEASES, HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.facts import MEMBER_REPORT, content_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import Permission
 
-PREFIX: Final = b"member/"
 VERSION_NAME: Final = b"cluster"
 UNREPORTED: Final = 1
 """The link version whose members write no report."""
@@ -32,11 +31,11 @@ class MemberReport(Struct, frozen=True, array_like=True):
 async def write_report(sharing: ReplicatedState) -> Fact:
     """Stores a new record of this member's link protocol version. Raises `HsmRefusal` if the disk is full."""
     content = msgspec.msgpack.encode(MemberReport(HSM_LINK_VERSION))
-    return await sharing.say(FactKind.OBJECT, PREFIX + sharing.me.node.encode(), content)
+    return await sharing.say(FactKind.OBJECT, MEMBER_REPORT + sharing.me.node.encode(), content)
 
 
 def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
-    record = sharing.store.get(FactKind.OBJECT, PREFIX + node.encode())
+    record = sharing.store.get(FactKind.OBJECT, MEMBER_REPORT + node.encode())
     return UNREPORTED if record is None else content_of(record, MemberReport).link_version
 
 

@@ -317,7 +317,7 @@ class PeerConnections:
     async def _adopt(self, member: HsmMember, link: HsmLink, response: Facts) -> None:
         """Switches to the CA that a member obeys.
 
-        If this node missed the rotation, the retired CA may have commanded it since. So it discards later records
+        If this node missed the rotation, the retired CA may have commanded it since. So it sets its records aside
         unless the member has them too, and serves again only once it has caught up.
         Raises `LinkLost` or `HsmRefusal`.
         """
@@ -330,7 +330,7 @@ class PeerConnections:
             if chain.id in sharing.chain.ids:  # Another connection was faster.
                 return
             if not response.is_trusted:
-                log.warning("this member missed a rotation, and discards its own later updates")
+                log.warning("this member missed a rotation, and sets aside the updates that its peer lacks")
                 self.has_caught_up, self._heard, self._tried = False, set(), set()
             await sharing.adopt(records, source=source, sender=member.node)
         except RecordRefused as refusal:

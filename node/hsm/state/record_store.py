@@ -8,7 +8,7 @@ A record's *place* is its sequence number in this store. Other members use it as
 
     rows(tab, key, record)      record = nonce 12 ‖ AES-256-GCM of the row, AAD = tab u8 ‖ key
 
-    1  facts                    kind u8 ‖ name → [place, fact with the time at which it was stored]
+    1  facts                    kind u8 ‖ name → [place, fact]
     2  keys                     material name → `LocalKeyState`. Without a record, it awaits deletion from the token
     3  places                   another member's id → the last place read from that member
     4  withheld                 name of an object's record → 0, until a second AZ is known to have it
@@ -28,7 +28,6 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Struct
-from msgspec.structs import astuple
 
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.store.database import Database, Schema
@@ -75,12 +74,6 @@ class LocalKeyState(Struct, frozen=True, array_like=True):
     """Encryptions that this node has performed or reserved."""
 
 
-class _StoredFact(Fact, frozen=True, gc=False):
-    """A record in its row. Earlier releases ignore the last field."""
-
-    stored_at: int = 0
-
-
 @dataclass(frozen=True, slots=True)
 class StoreUpdate:
     """The updates of one synced transaction."""
@@ -98,8 +91,6 @@ class StoreUpdate:
     set_aside: Sequence[Fact] = ()
     settled: Sequence[RecordId] = ()
     """The records that are no longer set aside."""
-    time: int = 0
-    """Nanoseconds since 1970."""
 
 
 class RecordStore:
@@ -113,8 +104,6 @@ class RecordStore:
         self._order: list[tuple[int, RecordId]] = []
         """Each local sequence number assigned so far, with its record's id, in ascending order. A rewritten record gets
         a new number, and readers skip its old entry."""
-        self.stored_at: dict[RecordId, int] = {}
-        """The `StoreUpdate.time` of each record. 0 if an earlier release stored it."""
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
@@ -232,8 +221,7 @@ class RecordStore:
     def _rows_of(self, change: StoreUpdate) -> Iterator[tuple[_Table, bytes, Any]]:
         """Yields the table, key and value of each row to write, with None for a deletion. The last value counts."""
         for place, record in enumerate(change.records, self.last_place + 1):
-            stored = _StoredFact(*astuple(record), change.time)  # type: ignore[call-arg]
-            yield _Table.FACTS, _row_name((record.kind, record.name)), (place, stored)
+            yield _Table.FACTS, _row_name((record.kind, record.name)), (place, record)
         for name in change.erased:
             yield _Table.FACTS, _row_name(name), None
         for material, state in change.keys.items():
@@ -254,10 +242,9 @@ class RecordStore:
     def remember(self, change: StoreUpdate) -> None:
         """Applies a change that `write` has committed to the in-memory copy."""
         for place, record in enumerate(change.records, self.last_place + 1):
-            self._index(place, record, change.time)
+            self._index(place, record)
         for name in change.erased:
             self._records.pop(name, None)
-            self.stored_at.pop(name, None)
         self.keys.update(change.keys)
         for material in change.forgotten:
             self.keys.pop(material, None)
@@ -270,9 +257,9 @@ class RecordStore:
         self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.records)
         self.link_version = max([self.link_version, *(record.kind.link_version for record in change.records)])
 
-    def _index(self, place: int, record: Fact, stored_at: int) -> None:
+    def _index(self, place: int, record: Fact) -> None:
         name = record.kind, record.name
-        self._records[name], self.stored_at[name] = (place, record), stored_at
+        self._records[name] = place, record
         self._order.append((place, name))
         if is_restriction(record):
             self.restrictions.setdefault(record.name.rpartition(b"/")[0], set()).add(record.name)
@@ -287,8 +274,7 @@ class RecordStore:
             content = self._open(table, key, sealed)
             self._nonces[table, key] = sealed[:NONCE_BYTES]
             if table == _Table.FACTS:
-                place, stored = msgspec.msgpack.decode(content, type=tuple[int, _StoredFact])
-                self._index(place, Fact(*astuple(stored)[:-1]), stored.stored_at)
+                self._index(*msgspec.msgpack.decode(content, type=tuple[int, Fact]))
             elif table == _Table.KEYS:
                 self.keys[key] = msgspec.msgpack.decode(content, type=LocalKeyState)
             elif table == _Table.WITHHELD:

@@ -10,7 +10,6 @@ A new KMIP object is *withheld* until a member in another AZ has it: clients can
 AZs. So any member may serve every object that it has and isn't withholding.
 """
 
-import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,7 +20,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import Clock, Disk
+from keycluster.cluster.environment import Disk
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
@@ -85,7 +84,6 @@ class ReplicatedState:
         store: RecordStore,
         token: Token,
         disk: Disk,
-        clock: Clock,
         signer: RecordSigner,
         encryptions_max: int = ENCRYPTIONS_MAX,
     ) -> None:
@@ -104,7 +102,6 @@ class ReplicatedState:
         self.objects = ApplicationObjects(store, token, self._write_in_turn, signer)
         self._token = token
         self._disk = disk
-        self._clock = clock
         self._signer = signer
         self._encryptions_max = encryptions_max
         self._writing = trio.Lock()
@@ -403,7 +400,7 @@ class ReplicatedState:
 
     async def _write(self, change: StoreUpdate) -> None:
         """Commits a change. Raises `HsmRefusal` if the disk is full; any other failure stops the node."""
-        change = dataclasses.replace(self.store.without_obsolete_set_aside(change), time=self._clock.wall())
+        change = self.store.without_obsolete_set_aside(change)
         try:
             await self._disk.run(partial(self.store.write, change))
         except DiskFull:

@@ -33,6 +33,7 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
     certificate_name,
 )
+from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
@@ -99,7 +100,6 @@ class Model:
         self.backup: Backup | None = None
         self.thieves: list[Officer] = []
         """Holders of the retired CAs."""
-        self.attacked: list[Item] = []
         self.completed = 0
         """The last rotation that the officer was told is complete."""
         self.failed_names: list[str] = []
@@ -243,8 +243,8 @@ class Model:
     # Faults.
 
     async def set_clocks(self) -> None:
-        for node in self.living.values():
-            self.cluster.clock_errors_s[node.config.node] = self.random.choice([-CLOCK_ERROR_S, 0, CLOCK_ERROR_S])
+        for machine in (OFFICER, *(node.config.node for node in self.living.values())):
+            self.cluster.clock_errors_s[machine] = self.random.choice([-CLOCK_ERROR_S, 0, CLOCK_ERROR_S])
 
     async def cut(self) -> None:
         one = self.pick(self.living)
@@ -287,10 +287,9 @@ class Model:
         for place, node in list(self.living.items()):
             if not self.has_rotated(node) and rotated.isdisjoint(node.sharing.others()):
                 await self._lose(place)
-        # Such a member discards whatever a retired CA has done there. The officer confirms no certificate that only
-        # it has.
+        # Such a member sets aside whatever only it has, and the officer confirms no certificate that only it has.
         trusted = [node for node in self.living.values() if self.has_rotated(node)]
-        self.keep([item for item in self.items if item not in self.attacked or any(map(item.is_held_by, trusted))])
+        self.keep([item for item in self.items if any(map(item.is_held_by, trusted))])
         self.keep([item for item in self.items if not isinstance(item, CryptoUser) or self._is_accepted(item)])
 
     def _is_accepted(self, user: CryptoUser) -> bool:
@@ -468,7 +467,6 @@ class Model:
                 async with self.thieves[-1].link(self.cluster.members[place]) as link:
                     await link.ask(item.officers_revocation(), Spread)
                     self.counts["commands of a retired CA"] += 1
-                    self.attacked.append(item)
 
     async def restore(self) -> None:
         """Loses all members. Everything in the backup returns, except the users that the officer revoked later."""
@@ -538,6 +536,18 @@ class Model:
         await self._revoke(a, self.items[-1])
         await self.heal()
 
+    async def rotate_with_fast_clock(self) -> None:
+        a, _, c = await self._three_azs()
+        self.cluster.clock_errors_s[OFFICER] = CLOCK_ERROR_S
+        await self.make_key(a)
+        await self._isolate(c)
+        self.thieves.append(self.cluster.officer)
+        await begin(self.cluster, officer=self.officer)
+        await self._drop_stranded()
+        await self.resume_rotation()
+        await self.use_retired_ca()
+        await self.heal()
+
     # Checks.
 
     def _is_held(self, item: Item) -> bool:
@@ -560,7 +570,7 @@ class Model:
         if cluster.tenant.rotations:
             progress = await continue_rotation(self.officer, environment=cluster.environment)
             assert not progress.waiting
-            for member in progress.set_aside:  # None was acknowledged: the model stops a member when it removes it.
+            for member in progress.set_aside:  # `_drop_stranded` has forgotten these keys.
                 await settle_set_aside_keys(self.officer, member, keep=False)
             for node in {record.name.decode() for state in progress.set_aside.values() for record in state.unlisted}:
                 await self.officer.remove(node, force=True)
@@ -599,6 +609,7 @@ SCENARIOS = [
     Model.update_after_missed_restriction,
     Model.unshare_after_missed_share,
     Model.revoke_with_fast_clock,
+    Model.rotate_with_fast_clock,
 ]
 WEIGHTS = {
     Model.make_key: 6, Model.create_object: 8, Model.generate_key: 10, Model.share: 8, Model.create_user: 6,

@@ -385,7 +385,7 @@ async def test_keys_that_an_absent_and_a_removed_member_acknowledged_await_the_o
         assert masking_generation(materials[use.key]) == 1
 
 
-async def test_a_member_that_missed_it_keeps_earlier_keys_but_no_hidden_credentials(tmp_path):
+async def test_a_member_that_missed_it_sets_earlier_keys_aside_and_keeps_no_hidden_credentials(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await hsm.cut(0, 1)
         await hsm.cut(0, 2)
@@ -397,6 +397,10 @@ async def test_a_member_that_missed_it_keeps_earlier_keys_but_no_hidden_credenti
             assert await rotate(hsm, remove=["hsm-b"]) == ["hsm-c"]
         hsm.cuts.clear()
         await hsm.start(2)
+        await hsm.until_all_serve()
+        progress = await continue_rotation(hsm.officer, environment=hsm.environment)
+        assert progress.set_aside["hsm-c"].set_aside_listed == (f"key {EARLIER.hex()}",)
+        await settle_set_aside_keys(hsm.officer, "hsm-c", keep=True)
         await hsm.until(lambda: EARLIER in hsm.running[0].sharing.keys)
         assert await decrypts(hsm, EARLIER, ciphertext)
         assert await valid_certificates(hsm.officer, now_s=0) == ()

@@ -29,7 +29,7 @@ from keycluster.node.hsm.state.replicated_state import MemberIdentity, Replicate
 from keycluster.node.hsm.tenant import new_tenant
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
-from keycluster.node.system.environment import RealClock, RealDisk, RealEntropy
+from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.format_vectors import format_vectors
 from tests.support.full import FULL
 
@@ -81,7 +81,7 @@ def member(folder: Path, name: str) -> Iterator[tuple[ReplicatedState, SoftwareT
     token = SoftwareToken(folder / name, secret=bytes(32), disk=disk, entropy=ENTROPY)
     me = MemberIdentity(CLUSTER, NodeId(name), name[-1], CA.certificate)
     try:
-        yield ReplicatedState(me, store=store, token=token, disk=disk, clock=RealClock(), signer=SIGNERS[name]), token
+        yield ReplicatedState(me, store=store, token=token, disk=disk, signer=SIGNERS[name]), token
     finally:
         store.close()
 
