@@ -99,9 +99,15 @@ class MemberFact(Struct, frozen=True, array_like=True):
     transport_key: bytes = b""
     """The public key to which the masking key may be wrapped, once, for this member."""
     is_removed: bool = False
-    """Whether the member was removed. It must destroy its keys when it learns of this."""
+    """Whether the member was removed. It must destroy its keys when it learns of this, unless it is suspended."""
     is_lost: bool = False
     """Whether the member predates a restore from a backup. The key materials that it created only decrypt."""
+
+
+class SuspensionFact(MemberFact, frozen=True, array_like=True):
+    """A removal after which the member serves nothing, but keeps its keys. Before link version 4 it destroys them."""
+
+    is_suspended: bool = False
 
 
 class PasswordHash(Struct, frozen=True, array_like=True):

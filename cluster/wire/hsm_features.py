@@ -30,3 +30,4 @@ EXTRACTABLE_KEY_PAIRS: Final = LinkFeature(3, "A KMIP client's certificate can m
 ROTATION: Final = LinkFeature(3, "The officer can replace the tenant's CA and the masking keys.")
 
 RESTRICTION_RECORDS: Final = LinkFeature(4, "A restriction has its own record, which a later grant must lift.")
+SUSPENSION: Final = LinkFeature(4, "A member that was removed while it was unreachable keeps its keys for the officer.")

@@ -115,6 +115,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     store_verified: int = 0
     """The time of the last verification that its store passed, in nanoseconds since 1970. 0 before release 0.5.0."""
     store_warning: str = ""
+    is_suspended: bool = False
+    """Whether the member is removed, but still has its keys. Link version 4."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
@@ -157,7 +159,7 @@ class RevokeCertificate(HsmRequest, frozen=True, gc=False):
 class ChangeMember(HsmRequest, frozen=True, gc=False):
     """Admits, updates or removes a member, with a record signed by the tenant's CA. The response is a `Spread`.
 
-    A member that learns of its own removal destroys its keys before it responds.
+    A member that learns of its own removal destroys its keys before it responds, unless the record suspends it.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -296,6 +298,17 @@ class Taken(HsmMessage, frozen=True, gc=False):
     link_version: int = 1
 
 
+class ConfirmCopies(HsmRequest, frozen=True, gc=False):
+    """A suspended member's check that another has these records, or later ones. Link version 4.
+
+    The records have no content. The response is a `Done`, or the refusal `TOO_FEW_COPIES`.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
+
+    facts: Annotated[tuple[Fact, ...], Meta(max_length=FACTS_MAX)]
+
+
 class ShareEncryptions(HsmRequest, frozen=True, gc=False):
     """Requests half of a member's remaining encryption budget for each of the given keys."""
 
@@ -373,6 +386,7 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     Introduce: Done,
     ReadFacts: Facts,
     TakeFacts: Taken,
+    ConfirmCopies: Done,
     ShareEncryptions: EncryptionsShared,
     WhoIsLoggedIn: LoggedIn,
     ReadMembers: Members,

@@ -88,6 +88,14 @@ class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
     keep: bool
 
 
+class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
+    """Has the member fetch the keys that it lacks from a suspended one. The response is a `Done`. Link version 4."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
+
+    node: NodeId
+
+
 class ReadRotation(HsmRequest, frozen=True, gc=False):
     """The officer may send it with a certificate from any of the cluster's CAs. The response is a `RotationState`."""
 
@@ -125,6 +133,7 @@ ROTATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     BeginRotation: Done,
     ContinueRotation: Done,
     SettleSetAsideKeys: Done,
+    KeepSuspendedKeys: Done,
     ReadRotation: RotationState,
 }
 """Maps each of these requests to its response type."""

@@ -46,6 +46,7 @@ from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
     ChangeMember,
+    ConfirmCopies,
     DeleteUser,
     DescribeKeys,
     Facts,
@@ -66,7 +67,7 @@ from keycluster.cluster.wire.hsm_officer import (
     WhoIsLoggedIn,
     WrapMaskingKey,
 )
-from keycluster.cluster.wire.hsm_rotation import BeginRotation, ReadRotation, SettleSetAsideKeys
+from keycluster.cluster.wire.hsm_rotation import BeginRotation, KeepSuspendedKeys, ReadRotation, SettleSetAsideKeys
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
@@ -99,13 +100,14 @@ OFFICER_BEFORE_READY: Final = (*BEFORE_READY, SetCryptoUser, DeleteCryptoUser, D
 """The officer's revocations take effect wherever they arrive."""
 UNLOGGED: Final = (
     Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers, ReadMaskingState,
-    ReadCustody, RequestChallenge, ReadBackup, ReadAccessRecords, ReadHealth, ReadRotation,
+    ReadCustody, RequestChallenge, ReadBackup, ReadAccessRecords, ReadHealth, ReadRotation, ConfirmCopies,
 )  # fmt: skip
 """Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""
 CANCELLED: Final = "Cancelled"
 """The logged outcome of a command whose connection closed while it ran. It may have taken effect."""
 FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
 """Requests that a removed member still serves."""
+FOR_SUSPENDED: Final = (*FOR_REMOVED, ReadRotation, RequestChallenge, SubmitApprovals)
 
 
 class CommandHandler:
@@ -158,6 +160,7 @@ class CommandHandler:
             Introduce: lambda client, request, _: members.introduce(client.public_key, request.record),
             ReadFacts: lambda client, request, _: members.read_facts(client, request),
             TakeFacts: lambda client, request, _: members.take_facts(client.public_key, request),
+            ConfirmCopies: lambda client, request, _: members.confirm_copies(client.public_key, request),
             ShareEncryptions: lambda _client, request, _: encryptions.share(request),
             WhoIsLoggedIn: self._who_is_logged_in,
             ReadMembers: lambda _client, request, _: members.read_members(request),
@@ -212,11 +215,19 @@ class CommandHandler:
             self._users.check(client)
         if kind.roles and client.role not in kind.roles:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
-        if client.role is HsmRole.MEMBER and kind is not ReadFacts and not self._members.is_living(client.public_key):
+        if (
+            client.role is HsmRole.MEMBER
+            and kind not in (ReadFacts, ConfirmCopies)
+            and not self._members.is_living(client.public_key)
+        ):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the member was removed")
         if trouble:
-            served = OFFICER_BEFORE_READY if client.role is HsmRole.OFFICER else BEFORE_READY
-            if kind not in (FOR_REMOVED if self._members.is_removed else served):
+            served: Sequence[type[HsmRequest]] = (
+                OFFICER_BEFORE_READY if client.role is HsmRole.OFFICER else BEFORE_READY
+            )
+            if self._members.is_removed:
+                served = FOR_SUSPENDED if self._members.is_suspended else FOR_REMOVED
+            if kind not in served:
                 raise HsmRefusal(HsmCode.NOT_READY, trouble)
 
     # Requests.
@@ -371,6 +382,6 @@ def _subject(request: HsmRequest) -> str:
             subject = f"rotation {request.rotation.version}"
         case SettleSetAsideKeys():
             subject = "keep" if request.keep else "discard"
-        case WrapMaskingKey():
+        case WrapMaskingKey() | KeepSuspendedKeys():
             subject = request.node
     return subject

@@ -31,6 +31,7 @@ from keycluster.cluster.wire.hsm_facts import (
     ObjectFact,
     RevocationFact,
     ShareFact,
+    SuspensionFact,
     UserFact,
     UserOptionFact,
 )
@@ -178,12 +179,21 @@ def supersedes(new: Fact, old: Fact | None) -> bool:
     return (new.version, new.origin, new.content) > (old.version, old.origin, old.content)
 
 
-def _finality(record: Fact) -> tuple[bool, bool]:
+def _finality(record: Fact) -> tuple[bool, bool, bool]:
     try:
         member = content_of(record, MemberFact)
     except RecordRefused:  # Records are compared before they are verified.
-        return False, False
-    return member.is_removed, member.is_lost
+        return False, False, False
+    return member.is_removed, member.is_lost, not is_suspension(record)
+
+
+def is_suspension(record: Fact) -> bool:
+    """Whether a member record removes its member, but lets it keep its keys."""
+    try:
+        member = content_of(record, SuspensionFact)
+    except RecordRefused:
+        return False
+    return member.is_removed and member.is_suspended
 
 
 def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:

@@ -26,6 +26,7 @@ from keycluster.cluster.wire.hsm_officer import (
     FACTS_BYTES_MAX,
     FACTS_MAX,
     MEMBER_RECORDS_MAX,
+    ConfirmCopies,
     Facts,
     Health,
     HsmStatus,
@@ -42,7 +43,15 @@ from keycluster.cluster.wire.hsm_officer import (
     UserStatus,
 )
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.facts import ACCESS_KINDS, content_of, is_kmip_object, is_restriction, without_key
+from keycluster.node.hsm.facts import (
+    ACCESS_KINDS,
+    content_of,
+    is_kmip_object,
+    is_news,
+    is_restriction,
+    is_suspension,
+    without_key,
+)
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
@@ -86,8 +95,14 @@ class MembershipCommands:
     def is_removed(self) -> bool:
         return self._sharing.is_removed
 
+    @property
+    def is_suspended(self) -> bool:
+        return self._sharing.is_suspended
+
     def trouble(self) -> str:
         """Returns the reason why this member isn't serving, or "" if it is."""
+        if self.is_suspended:
+            return "the officer has removed this member, which keeps its keys until `keycluster hsm remove` is repeated"
         if self.is_removed:
             return "the officer has removed this member, and its keys are destroyed"
         if not self._others.has_caught_up:
@@ -181,6 +196,7 @@ class MembershipCommands:
             coordinators=self._attempts.coordinators(),
             store_verified=self._upkeep.verified_at,
             store_warning=self._upkeep.warning() or "",
+            is_suspended=self.is_suspended,
         )
 
     async def change(self, fact: Fact) -> Spread:
@@ -293,6 +309,14 @@ class MembershipCommands:
         if learnt.postponed and request.facts:
             self._others.note_lacking(NodeId(request.facts[0].origin), learnt.postponed[0])
         return Taken((*learnt.refused, *learnt.postponed), HSM_LINK_VERSION)
+
+    async def confirm_copies(self, public_key: bytes, request: ConfirmCopies) -> Done:
+        members = self._sharing.members().values()
+        if not any(member.identity_key == public_key and is_suspension(record) for record, member in members):
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the member isn't suspended")
+        if any(is_news(fact, self._sharing.store.get) for fact in request.facts):
+            raise HsmRefusal(HsmCode.TOO_FEW_COPIES, "this member lacks some of the records")
+        return Done()
 
     # Requests from a region.
 

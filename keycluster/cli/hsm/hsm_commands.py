@@ -40,8 +40,8 @@ JOIN_DESCRIPTION: Final = (
 )
 REMOVE_DESCRIPTION: Final = (
     "Removes a member permanently, once the other members have all its keys, KMIP objects, deletions and "
-    "revocations. The member destroys its keys now, or when it next reaches another member. An unreachable member is "
-    "treated as lost. Repeat the command to reach a member that hasn't confirmed its removal."
+    "revocations. The member destroys its keys then. An unreachable member is suspended instead: once it learns of "
+    "that, it serves nothing, but keeps its keys if the others lack anything. Then repeat the command to see what."
 )
 RENEW_DESCRIPTION: Final = (
     "Gives a stopped member a new certificate for the addresses in its configuration, and announces a changed address "
@@ -94,7 +94,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
     )
     remove.add_argument("node", metavar="NODE", help="the member to remove")
-    remove.add_argument(
+    only_copies = remove.add_mutually_exclusive_group()
+    only_copies.add_argument(
+        "--keep-keys", action="store_true", help="copy the keys that only this suspended member has to the cluster"
+    )
+    only_copies.add_argument(
         "--force",
         action="store_true",
         help="skip the comparison of records: anything that only this member has is destroyed",

@@ -15,7 +15,7 @@ from keycluster.cli.common.hsm_tenant import (
     warn_of_missing,
     with_officer,
 )
-from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.hsm.kmip import check_may_restore, client_details, shut_out
@@ -47,19 +47,20 @@ def remove(options: argparse.Namespace, output: Output) -> int:
                 "an unfinished rotation could give a forgotten member its keys: nothing was removed",
                 hint="leave out --forget until `keycluster hsm rotate` has completed",
             )
-        spread = await officer.remove(NodeId(options.node), force=force, progress=progress)
+        keeps_keys = getattr(options, "keep_keys", False)
+        spread = await officer.remove(NodeId(options.node), force=force, keeps_keys=keeps_keys, progress=progress)
         if forget:
             officer.unconfirmed.pop(NodeId(options.node), None)
         return spread
 
     def progress(text: str) -> None:
         if not output.json:
-            print(text, file=sys.stderr, flush=True)
+            print(printable(text), file=sys.stderr, flush=True)
 
     spread = OfficerSession(options).run(act, settles=False)  # The member may be the only one with a rotation's CA.
     lines = [f"{options.node} is removed from the cluster", REGIONS_TEXT, REMOVED_DISK_TEXT]
     if options.node in spread.missing:
-        lines.insert(1, "it didn't respond, so it counts as lost, together with anything that only it had")
+        lines.insert(1, "it didn't respond, so the cluster lacks anything that only it had")
         if not forget:
             lines.insert(2, UNCONFIRMED_TEXT)
     return report_change(output, {"Node": options.node}, lines, spread.missing)

@@ -14,10 +14,16 @@ from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObj
 from keycluster.cluster.wire.hsm_custody import BeginBackup, RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
-from keycluster.cluster.wire.hsm_rotation import DIGEST_BYTES, BeginRotation, Rotation, SettleSetAsideKeys
+from keycluster.cluster.wire.hsm_rotation import (
+    DIGEST_BYTES,
+    BeginRotation,
+    KeepSuspendedKeys,
+    Rotation,
+    SettleSetAsideKeys,
+)
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.custody.rotation import check_rotation
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.facts import content_of, is_suspension
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
@@ -52,6 +58,8 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
         case SettleSetAsideKeys(keep):
             keys = f"the keys that {state.me.node} has set aside"
             text = f"keep {keys}, which the retired CA may have planted" if keep else f"DESTROY {keys}"
+        case KeepSuspendedKeys(node):
+            text = f"keep the keys that only the removed member {node!r} has, which it may have planted"
         case SetQuorum(quorum):
             text = _quorum(quorum, stored_recovery_key(state.store.get))
         case _:
@@ -61,6 +69,8 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
 
 def _member_change(fact: Fact, state: ReplicatedState) -> str:
     node, member = fact.name.decode(errors="replace"), content_of(fact, MemberFact)
+    if is_suspension(fact):
+        return f"remove the member {node!r}, which keeps its copy of all keys unless it runs a release before 0.5.0"
     if member.is_removed:
         return f"remove the member {node!r}, and DESTROY its copy of all keys"
     place = f"{node!r} in AZ {member.az!r} at {member.address!r}"

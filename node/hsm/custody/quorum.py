@@ -171,7 +171,8 @@ class QuorumGate:
         if record == self._state.store.get(record.kind, record.name):
             return True
         is_own = record.name == self._state.me.node.encode()
-        return is_own and self._state.is_removed and content_of(record, MemberFact).is_removed
+        is_erased = self._state.is_removed and not self._state.is_suspended
+        return is_own and is_erased and content_of(record, MemberFact).is_removed
 
 
 def check_introduction(record: Fact, lookup: Lookup) -> None:

@@ -13,6 +13,7 @@ from keycluster.cluster.wire.hsm_rotation import (
     SET_ASIDE_LISTED_MAX,
     BeginRotation,
     ContinueRotation,
+    KeepSuspendedKeys,
     ReadRotation,
     RegionSession,
     Rotation,
@@ -21,7 +22,7 @@ from keycluster.cluster.wire.hsm_rotation import (
 )
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.client_session import ClientSession, Handler
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.facts import content_of, is_suspension
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version
@@ -29,10 +30,17 @@ from keycluster.node.hsm.state.member_tls import MemberTls
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
-from keycluster.node.hsm.state.set_aside import settle_keys, undecided_updates, undone_removals, unlisted_members
+from keycluster.node.hsm.state.set_aside import (
+    new_keys,
+    settle_keys,
+    undecided_updates,
+    undone_removals,
+    unlisted_members,
+)
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.users import Users
+from keycluster.node.hsm_link import HsmMember
 
 
 class RotationCommands:
@@ -60,6 +68,7 @@ class RotationCommands:
             BeginRotation: self._begin,
             ContinueRotation: self._continue,
             SettleSetAsideKeys: self._settle,
+            KeepSuspendedKeys: self._keep_suspended,
             ReadRotation: self._read,
         }
 
@@ -104,12 +113,26 @@ class RotationCommands:
             raise HsmRefusal(HsmCode.NOT_READY, f"{', '.join(silent)} can't be reached, or lacks the new CA")
 
     async def _settle(self, _client: ClientSession, request: SettleSetAsideKeys, _request_id: bytes) -> Done:
+        self._require_peers_keys()
+        await settle_keys(self._state, keep=request.keep)
+        return Done()
+
+    async def _keep_suspended(self, _client: ClientSession, request: KeepSuspendedKeys, _request_id: bytes) -> Done:
+        self._require_peers_keys()
+        known = self._state.members().get(request.node)
+        if known is None or not is_suspension(known[0]):
+            raise HsmRefusal(HsmCode.INVALID, f"{request.node!r} is not a suspended member")
+        member = HsmMember(request.node, known[1].az, known[1].address, known[1].identity_key)
+        result = await self._state.learn(new_keys(await self._others.read_suspended(member), self._state))
+        if failures := result.refused + result.postponed:
+            raise HsmRefusal(HsmCode.NOT_READY, f"a key of {request.node} can't be kept: {failures[0]}")
+        return Done()
+
+    def _require_peers_keys(self) -> None:
         state, others = self._state, self._others
         if state.held_generation < state.chain.generation or others.lacking or not others.has_caught_up:
             # It might take a key for new, or encrypt with exposed material for a key that has newer material.
             raise HsmRefusal(HsmCode.NOT_READY, "this member doesn't have the other members' keys yet")
-        await settle_keys(state, keep=request.keep)
-        return Done()
 
     async def _read(self, client: ClientSession, _request: ReadRotation, _request_id: bytes) -> RotationState:
         chain = self._state.chain

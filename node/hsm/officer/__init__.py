@@ -6,6 +6,7 @@ member_records.py  copies of the members' signed records, and comparisons betwee
 relay.py           carries revocations between members that are cut off from each other
 deletions.py       checks a deletion of application keys against each side of a partition
 health.py          finds partitions between members
+suspension.py      compares a suspended member with the others, and has them keep its keys
 ceremony.py        creates and renews members
 restore.py         the ceremony that creates a member from a backup
 rotation.py        replaces the CA and the masking keys

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 import trio
+from msgspec.structs import asdict
 
 from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.environment import Environment
@@ -15,7 +16,7 @@ from keycluster.cluster.wire.approvals import ApprovalRequest, Challenge, Quorum
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject
 from keycluster.cluster.wire.hsm_custody import Custody, ReadCustody, SubmitApprovals
-from keycluster.cluster.wire.hsm_facts import FACT_VERSION_MAX, OFFICER, Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_facts import FACT_VERSION_MAX, OFFICER, Fact, FactKind, MemberFact, SuspensionFact
 from keycluster.cluster.wire.hsm_officer import (
     FACTS_MAX,
     ChangeMember,
@@ -29,11 +30,12 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.cluster.wire.hsm_rotation import ReadRotation, RotationState
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
-from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, supersedes
+from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, is_suspension, supersedes
 from keycluster.node.hsm.officer.deletions import check_deletable
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.officer.relay import read_access_records, relay
+from keycluster.node.hsm.officer.suspension import compare_suspended
 from keycluster.node.hsm.state.durability import is_durable
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION, RETIRED_OFFICER, ZEROISED
@@ -325,7 +327,7 @@ class Officer:
         """Asks the `unconfirmed` members for their status, and returns the results of those that stay unconfirmed."""
         responses = await self.ask_each(read_status, list(self.unconfirmed.values()))
         for node, status in list(responses.received.items()):
-            if knows_own_removal(status) and not status.token_trouble:
+            if knows_own_removal(status) and not status.is_suspended and not status.token_trouble:
                 del responses.received[node]
                 self._note_confirmed(node)
         for node in [node for node, reason in responses.missing.items() if ZEROISED in reason]:
@@ -339,6 +341,7 @@ class Officer:
         *,
         force: bool = False,
         distrusts: bool = False,
+        keeps_keys: bool = False,
         patience_s: float = PATIENCE_S,
         progress: Callable[[str], None] = lambda _: None,
     ) -> Spread:
@@ -347,12 +350,17 @@ class Officer:
         Unless `force` is set, first waits until every other responding member has all of its records. For a member that
         is already removed, sends the same record again, and with `distrusts` awaits approvals only by the current
         quorum.
+
+        Without `force`, a member that doesn't respond is suspended. A repetition erases it if it has no only copy of a
+        key, or if `keeps_keys` has the others fetch those first.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
         if removed is None:
             if (record := self.member_records.get(node)) is None:
                 return await self._remove_unlisted(node, silent, force=force)
+            if is_suspension(record) and not distrusts:
+                return await self._end_suspension(record, silent, force=force, keeps_keys=keeps_keys, progress=progress)
             return await self._repeat_removal(_member_in(record), record, silent, distrusts=distrusts)
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
@@ -369,9 +377,39 @@ class Officer:
                 f"{node} is running, but hasn't learnt of the last rotation: nothing was removed. Run `keycluster hsm "
                 "rotate --resume`, or give --force to lose whatever only it has"
             )
-        if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
+        is_compared = not force and (node not in silent or await self._comes_back(removed, survivors, patience_s))
+        if is_compared:
             await self._until_copied(removed, survivors, patience_s, progress)
-        return await self._send_removal(removed, self._removal(removed), silent)
+        # Rule H4: only a comparison or `force` lets a member erase. Otherwise:
+        #   1. A and B store a key while C is down, and then lose power.
+        #   2. C starts, and serves only once the officer has removed them.
+        #   3. A and B return intact, and erase the only copies.
+        record = self._removal(removed, suspends=not force and not is_compared)
+        return await self._send_removal(removed, record, silent)
+
+    async def _end_suspension(
+        self,
+        record: Fact,
+        silent: Mapping[NodeId, str],
+        *,
+        force: bool,
+        keeps_keys: bool,
+        progress: Callable[[str], None],
+    ) -> Spread:
+        """Has a suspended member erase its keys. Without `force`, every responding member must have them."""
+        member = _member_in(record)
+        if not force:
+            spread = await self._repeat_removal(member, record, silent, distrusts=False)  # It may still be serving.
+            status = (await self.ask_each(read_status, [member])).received.get(member.node)
+            if status is None or not status.is_suspended:
+                await self.check_unconfirmed()  # It may have erased its keys by itself.
+                return spread
+            survivors = [each for each in self.members if each.node not in silent]
+            if obstacle := await compare_suspended(
+                self.link, member, survivors, keeps_keys=keeps_keys, report=progress
+            ):
+                raise OfficerFailed(f"{member.node} is suspended, and nothing was erased: {obstacle}")
+        return await self._send_removal(member, self._removal(member), silent)
 
     async def _repeat_removal(
         self, member: HsmMember, record: Fact, silent: Mapping[NodeId, str], *, distrusts: bool
@@ -420,7 +458,10 @@ class Officer:
     async def zeroise(self) -> dict[NodeId, bool]:
         """Destroys all keys in the cluster. Returns for each member whether it confirmed that."""
         silent = await self.learn_members()
-        removals = {member: self._removal(member) for member in self.members}
+        suspended = [_member_in(record) for record in self.member_records.values() if is_suspension(record)]
+        silent |= (await self.ask_each(read_status, suspended)).missing
+        suspended = [each for each in suspended if each.node in self.unconfirmed or each.node not in silent]
+        removals = {member: self._removal(member) for member in (*self.members, *suspended)}
         await self.have_approved({m: ChangeMember(record) for m, record in removals.items() if m.node not in silent})
         return {member.node: await self._tell_removed(member, record) for member, record in removals.items()}
 
@@ -483,16 +524,18 @@ class Officer:
         except (LinkLost, HsmRefusal) as error:
             raise OfficerFailed(f"the records of {reading.node} can't be read ({error}): nothing was removed") from None
 
-    def _removal(self, member: HsmMember) -> Fact:
+    def _removal(self, member: HsmMember, *, suspends: bool = False) -> Fact:
         """Signs the record that removes a member, even one that is listed only in the tenant directory."""
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
         removed = MemberFact(member.az, member.address, member.identity_key, token, is_removed=True)
+        if suspends:
+            removed = SuspensionFact(**asdict(removed), is_suspended=True)
         version = removal_version(0 if known is None else known.version)
         return self.tenant.signer.say(FactKind.MEMBER, member.node.encode(), removed, version=version)
 
     async def _tell_removed(self, member: HsmMember, record: Fact) -> bool:
-        """Sends a member its removal record. Returns whether it has destroyed its keys."""
+        """Sends a member its removal record. Returns whether it has destroyed its keys, or is suspended."""
         try:
             async with self.link(member) as link:
                 link.collects_approvals = False
@@ -500,7 +543,8 @@ class Officer:
         except (LinkLost, HsmRefusal) as error:
             if ZEROISED not in str(error):
                 return False
-        self._note_confirmed(member.node)
+        if not is_suspension(record):
+            self._note_confirmed(member.node)
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:

@@ -64,7 +64,12 @@ _READS: Final = (
     hsm_officer.DescribeKeys, hsm_officer.ReadAccessRecords, hsm_officer.ReadFacts, hsm_officer.ReadLog,
     hsm_officer.ReadStatus, hsm_rotation.ReadRotation,
 )  # fmt: skip
-_GRANTS: Final = (hsm_applications.EnableApplications, hsm_officer.RecordCertificate, hsm_officer.WrapMaskingKey)
+_GRANTS: Final = (
+    hsm_applications.EnableApplications,
+    hsm_officer.RecordCertificate,
+    hsm_officer.WrapMaskingKey,
+    hsm_rotation.KeepSuspendedKeys,
+)
 """Undoing these only takes access away."""
 _KNOWN_OTHERWISE: Final = (
     hsm_officer.ChangeMember,  # A restore removes every member.

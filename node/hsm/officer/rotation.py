@@ -15,7 +15,7 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, SuspensionFact
 from keycluster.cluster.wire.hsm_rotation import (
     CERTIFICATES_MAX,
     REGIONS_MAX,
@@ -28,7 +28,7 @@ from keycluster.cluster.wire.hsm_rotation import (
     SettleSetAsideKeys,
 )
 from keycluster.node.hsm.ca_chain import certificate_digest, rotation_name
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.facts import content_of, is_suspension
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     POLL_S,
@@ -245,7 +245,7 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
     _check_confirmed(officer, plan)
     removed, records = {member.node for member in plan.removed}, []
     for node, record in sorted(officer.member_records.items()):
-        old = content_of(record, MemberFact)
+        old: MemberFact = content_of(record, SuspensionFact if is_suspension(record) else MemberFact)
         is_removed = old.is_removed or node in removed
         member = msgspec.structs.replace(old, transport_key=b"", is_removed=is_removed)
         version = removal_version(record.version) if is_removed and not old.is_removed else record.version

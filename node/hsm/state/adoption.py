@@ -63,6 +63,11 @@ def adoption(
     before, after = _identity_keys(store.of(FactKind.MEMBER)), _identity_keys(signed)
     if me not in after:
         raise RecordRefused(f"the new CA doesn't know the member {me}")
+    own_id = FactKind.MEMBER, me.encode()
+    if _is_removal(written[own_id]):  # A peer shows it no records, and takes none from it.
+        source = AdoptionSource(was_missed=False, peer_records={})
+    elif _is_removal(store.get(*own_id)):
+        raise RecordRefused("the rotation would undo this member's removal")
     own_report = FactKind.OBJECT, MEMBER_REPORT + me.encode()  # The member may have been upgraded while it was away.
 
     def is_foreign(record: Fact) -> bool:
@@ -98,6 +103,10 @@ def adoption(
         places=dict.fromkeys(store.places, 0) if must_reread else {},
         set_aside=[*unknown, *updates],
     )
+
+
+def _is_removal(record: Fact | None) -> bool:
+    return record is not None and content_of(record, MemberFact).is_removed
 
 
 def is_undone(retired: Fact, current: Fact | None) -> bool:

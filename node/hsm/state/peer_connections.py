@@ -25,7 +25,9 @@ from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import (
+    FACTS_MAX,
     MATERIALS_MAX,
+    ConfirmCopies,
     EncryptionsShared,
     Facts,
     Introduce,
@@ -34,11 +36,12 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.facts import RecordId, RecordRefused
+from keycluster.node.hsm.facts import RecordId, RecordRefused, has_key
 from keycluster.node.hsm.state.adoption import AdoptionSource, check_source, knows_all_members
 from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.set_aside import describe_update, undecided_updates
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 
 ASK_AGAIN_S: Final = 5.0
@@ -114,7 +117,9 @@ class PeerConnections:
         async with trio.open_nursery() as nursery:
             while True:
                 changed = self._sharing.members_changed
-                wanted = [] if self._sharing.is_removed else list(self._sharing.others().values())
+                # A suspended member connects only to follow the members and rotations, and to learn when to erase.
+                is_erased = self._sharing.is_removed and not self._sharing.is_suspended
+                wanted = [] if is_erased else list(self._sharing.others().values())
                 for member in [member for member in kept if member not in wanted]:
                     kept.pop(member).cancel()
                 for member in [member for member in wanted if member not in kept]:
@@ -229,6 +234,16 @@ class PeerConnections:
                     nursery.start_soon(ask_one, node, link)
         return responses
 
+    async def read_suspended(self, member: HsmMember) -> list[Fact]:
+        """Returns all records of a suspended member, unverified. Raises `HsmRefusal`."""
+        chain = self._sharing.chain
+        try:
+            async with connected(member, network=self._network, identity=self._identity(), tenant_ca=chain.cas) as link:
+                return list((await _all_records(link, chain.id)).values())
+        except LinkLost as error:
+            text = f"{self._sharing.me.node} can't reach {member.node}: {error}"
+            raise HsmRefusal(HsmCode.NOT_READY, text) from None
+
     # One connection.
 
     async def _keep(self, member: HsmMember, scope: trio.CancelScope) -> None:
@@ -269,6 +284,9 @@ class PeerConnections:
                 pause = self._pauses[node] = trio.CancelScope()
                 await self._catch_up(member, link)
                 self._polled_at[node] = began
+                if self._sharing.is_suspended:
+                    await self._erase_if_copied(link)
+                    return
                 # On every poll: an older key may arrive late, through a third member.
                 await self._get_encryptions(link)
                 backoff.reset()
@@ -337,6 +355,22 @@ class PeerConnections:
             log.warning("rejected an invalid rotation", reason=str(refusal))
             raise HsmRefusal(HsmCode.INVALID, str(refusal)) from None
 
+    async def _erase_if_copied(self, link: HsmLink) -> None:
+        """Ends this node's suspension if the peer has all its keys and updates. Raises `LinkLost` or `HsmRefusal`."""
+        if undecided_updates(self._sharing):
+            return
+        store = self._sharing.store
+        own = [
+            each
+            for _, each in store.after(0)
+            if (has_key(each) or describe_update(each)) and not store.is_withheld(each)
+        ]
+        own.reverse()  # The peer most likely lacks the newest.
+        for start in range(0, len(own), FACTS_MAX):
+            page = tuple(replace(each, content=b"", signature=b"") for each in own[start : start + FACTS_MAX])
+            await link.ask(ConfirmCopies(page), Done)  # Rule H4.
+        await self._sharing.end_suspension()
+
     async def _get_encryptions(self, link: HsmLink) -> None:
         """Asks a peer for part of its encryption budget for the keys that were created before this node joined."""
         missing = self._sharing.without_encryptions()
@@ -351,10 +385,10 @@ class PeerConnections:
             await self._sharing.change_keys(materials, add)
 
 
-async def _all_records(link: HsmLink) -> dict[RecordId, Fact]:
+async def _all_records(link: HsmLink, ca_id: bytes = b"") -> dict[RecordId, Fact]:
     records: dict[RecordId, Fact] = {}
     after = 0
-    while (page := await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)).last != after:
+    while (page := await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION, ca_id=ca_id), Facts)).last != after:
         records.update({(record.kind, record.name): record for record in page.facts})
         after = page.last
     return records

@@ -34,6 +34,7 @@ from keycluster.node.hsm.facts import (
     check_record,
     content_of,
     is_news,
+    is_suspension,
     key_record_name,
     material_name,
 )
@@ -124,7 +125,8 @@ class ReplicatedState:
     async def begin(self) -> None:
         """Reconciles the token's keys with the records on disk. Call it once the token is open. Raises `TokenError`."""
         if self.is_removed:
-            await self.materials.zeroise()
+            if not self.is_suspended or not await self._token.has_masking_key():  # It may have ended its suspension.
+                await self.materials.zeroise()
             return
         async with self._changing_keys:
             await self.materials.begin()
@@ -162,6 +164,21 @@ class ReplicatedState:
     def is_removed(self) -> bool:
         known = self.members().get(self.me.node)
         return known is not None and known[1].is_removed
+
+    @property
+    def is_suspended(self) -> bool:
+        return self.is_removed and not self.materials.is_zeroised and is_suspension(self.members()[self.me.node][0])
+
+    async def end_suspension(self) -> None:
+        """Destroys all keys in the token. Raises `TokenError`."""
+        with trio.CancelScope(shield=True):
+            async with self._changing_keys:
+                await self.materials.zeroise()
+        self._note_members()
+
+    async def _erase_unless_suspended(self) -> None:
+        if not self.is_suspended:  # Rule H4.
+            await self.materials.zeroise()
 
     def crypto_account(self, name: str) -> Account | None:
         """Returns the account of the crypto user that has this name now."""
@@ -240,7 +257,7 @@ class ReplicatedState:
                 self._index_keys()
                 self.objects.reindex()
             if self.is_removed:
-                await self.materials.zeroise()
+                await self._erase_unless_suspended()
 
     async def forget_set_aside(self, names: Sequence[RecordId]) -> None:
         await self._write_in_turn(StoreUpdate(settled=names))
@@ -263,7 +280,7 @@ class ReplicatedState:
         """Verifies and stores new records. Member records go first, because the others are verified against them.
 
         `sender` is the member that sent them, and the id of its CA. Raises `HsmRefusal` if a retired CA may have
-        commanded it. A member that learns of its own removal destroys all its keys, or raises `TokenError` if it can't.
+        commanded it. A member that learns of its own removal raises `TokenError` if it fails to destroy its keys.
         """
         async with self.adoption_lock.merging():
             if sender is not None and not self.trusts(*sender):
@@ -275,7 +292,7 @@ class ReplicatedState:
         await self._keep(self._checked([record for record in records if record.kind is FactKind.MEMBER], learnt))
         if self.is_removed:
             with trio.CancelScope(shield=True):  # Removal closes the connection that delivered this record.
-                await self.materials.zeroise()
+                await self._erase_unless_suspended()
             return learnt
         others = self._checked([record for record in records if record.kind is not FactKind.MEMBER], learnt)
         await self._keep([record for record in others if record.kind not in _KEYS and record.kind not in OBJECT_KINDS])

@@ -23,6 +23,7 @@ from keycluster.node.hsm.facts import (
     kept_key_record_name,
 )
 from keycluster.node.hsm.state.adoption import is_undone
+from keycluster.node.hsm.state.certificates import Lookup
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import restricted_name
 from keycluster.node.identity.pki import public_key_of
@@ -43,9 +44,13 @@ _UPDATES: Final = {
 
 def undecided_updates(state: ReplicatedState) -> list[str]:
     """Describes each key that the officer must keep or discard, and then each update that was undone."""
+
+    def lookup(kind: FactKind, name: bytes) -> Fact | None:
+        return state.store.set_aside.get((kind, name)) or state.store.get(kind, name)
+
     records = state.store.set_aside.values()
-    keys = [_describe_key(record, state) for record in records if _is_new_key(record, state)]
-    undone = [_describe_update(record) for record in records if not _is_new_key(record, state)]
+    keys = [describe_key(record, lookup) for record in records if is_new_key(record, state.store.get)]
+    undone = [describe_update(record) for record in records if not is_new_key(record, state.store.get)]
     members = [_describe_membership(record, state) for record in _undone_member_records(state)]
     return [
         *(f"undone: {text}" for text in members),
@@ -80,7 +85,7 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
     if keep:
-        keys = _new_keys(state.store.set_aside.values(), state)
+        keys = new_keys(state.store.set_aside.values(), state)
         result = await state.learn([_vouched_for(record, state) for record in keys])
         if failures := result.refused + result.postponed:
             raise HsmRefusal(HsmCode.NOT_READY, f"a key that was set aside can't be kept: {failures[0]}")
@@ -88,9 +93,9 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     await state.forget_set_aside(settled)
 
 
-def _new_keys(records: Collection[Fact], state: ReplicatedState) -> list[Fact]:
+def new_keys(records: Collection[Fact], state: ReplicatedState) -> list[Fact]:
     """Returns the records of the keys that this member lacks, with the restrictions of the KMIP objects among them."""
-    keys = [record for record in records if _is_new_key(record, state)]
+    keys = [record for record in records if is_new_key(record, state.store.get)]
     names = {record.name for record in keys}
     return [*(record for record in records if restricted_name(record, FactKind.OBJECT) in names), *keys]
 
@@ -111,21 +116,20 @@ def _is_signed(record: Fact, state: ReplicatedState, key_of: Callable[[str], byt
     return True
 
 
-def _is_new_key(record: Fact, state: ReplicatedState) -> bool:
-    """An application object is invisible without attributes, so those count as a part of it."""
+def is_new_key(record: Fact, lookup: Lookup) -> bool:
+    """Whether a record is a key that a replica lacks, or the attributes without which such a key is invisible."""
     is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
-    return is_key and state.store.get(record.kind, record.name) is None
+    return is_key and lookup(record.kind, record.name) is None
 
 
-def _describe_key(record: Fact, state: ReplicatedState) -> str:
+def describe_key(record: Fact, lookup: Lookup) -> str:
     if record.kind is FactKind.KEY:
         name = record.name[:KEY_NAME_BYTES]
         return "the key that encrypts KMIP objects" if name == KMIP_KEY else f"key {name.hex()}"
     if record.kind is FactKind.OBJECT:
         return f"KMIP object {record.name.removeprefix(KMIP_OBJECT).decode(errors='replace')}"
     content, attributes = (
-        state.store.set_aside.get((kind, record.name)) or state.store.get(kind, record.name)
-        for kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES)
+        lookup(kind, record.name) for kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES)
     )
     label = "" if attributes is None else content_of(attributes, Attributes).label
     owner = "" if content is None else content_of(content, ObjectFact).owner
@@ -144,8 +148,8 @@ def _describe_membership(record: Fact, state: ReplicatedState) -> str:
     return f"the join of {node} at {member.address}: {advice}"
 
 
-def _describe_update(record: Fact) -> str:
-    """Returns "" for the records that members write for their own use."""
+def describe_update(record: Fact) -> str:
+    """Describes an update so that the officer can repeat it. Returns "" for internal records."""
     if is_kmip_object(record):
         uid = record.name.removeprefix(KMIP_OBJECT).decode(errors="replace")
         return f"a change, revocation or the destruction of KMIP object {uid}"

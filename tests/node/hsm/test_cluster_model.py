@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
+import trio
 
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import Encrypt, HsmCode, HsmRefusal, HsmRequest, MakeKey, Spread
@@ -548,6 +549,31 @@ class Model:
         await self.use_retired_ca()
         await self.heal()
 
+    async def remove_the_only_holders(self) -> None:
+        """All members that have some keys lose power, are removed, and return."""
+        a, _, c = await self._three_azs()
+        await self._isolate(c)
+        for step in (self.make_key, self.create_object, self.generate_key):
+            await step(a)
+        cluster, holders = self.cluster, [place for place, node in self.living.items() if node is not c]
+        for place in holders:
+            await cluster.stop(place)
+            del self.living[place]
+        await self.remove_lost()
+        await self.reconnect()
+        for place in holders:
+            await cluster.start(place)
+            node = cluster.running[place]
+            await cluster.until(lambda node=node: node.sharing.is_removed)
+            assert not await succeeds(node, region_at(node), MakeKey(bytes(16)))
+            await trio.sleep(1)  # Several polls, in which it must not erase a key that c lacks.
+            if place == holders[0]:
+                assert await node.token.keys(), "a removed member erased the only copies"
+            await self.officer.remove(node.config.node, keeps_keys=True)
+            assert not await node.token.keys()
+            await cluster.stop(place)
+        await self.heal()
+
     # Checks.
 
     def _is_held(self, item: Item) -> bool:
@@ -610,6 +636,7 @@ SCENARIOS = [
     Model.unshare_after_missed_share,
     Model.revoke_with_fast_clock,
     Model.rotate_with_fast_clock,
+    Model.remove_the_only_holders,
 ]
 WEIGHTS = {
     Model.make_key: 6, Model.create_object: 8, Model.generate_key: 10, Model.share: 8, Model.create_user: 6,

@@ -1,0 +1,66 @@
+"""Compares a suspended member, which was removed while it was unreachable, with the cluster (design.md, rule H4)."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Final
+
+import trio
+
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import FIRST_RELEASES, Done
+from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.cluster.wire.hsm_officer import HsmStatus, ReadStatus
+from keycluster.cluster.wire.hsm_rotation import SET_ASIDE_LISTED_MAX, KeepSuspendedKeys, ReadRotation, RotationState
+from keycluster.node.hsm.officer.member_records import MemberRecords, summary
+from keycluster.node.hsm.state.set_aside import describe_key, describe_update, is_new_key
+from keycluster.node.hsm_link import HsmLink, HsmMember
+
+FETCH_S_MAX: Final = 600.0
+
+
+async def compare_suspended(
+    connect: Callable[[HsmMember], AbstractAsyncContextManager[HsmLink]],
+    suspended: HsmMember,
+    survivors: Sequence[HsmMember],
+    *,
+    keeps_keys: bool,
+    report: Callable[[str], None],
+) -> str:
+    """Reports the keys and updates that the survivors lack. Returns the reason why the member mustn't erase, or "".
+
+    With `keeps_keys`, the survivors fetch the keys first. Raises `LinkLost`, `HsmRefusal` or `ApprovalFailed`.
+    """
+    source = MemberRecords()
+    async with connect(suspended) as link:
+        await source.read(link)
+        set_aside = (await link.ask(ReadRotation(), RotationState)).set_aside_listed
+    for survivor in survivors:
+        replica = MemberRecords()
+        async with connect(survivor) as link:
+            await replica.read(link)
+            if keeps_keys and _lacking_keys(source, replica):
+                if (await link.ask(ReadStatus(), HsmStatus)).link_version < hsm_features.SUSPENSION.since:
+                    return f"{survivor.node} must first run release {FIRST_RELEASES[hsm_features.SUSPENSION.since]}"
+                await link.ask(KeepSuspendedKeys(suspended.node), Done, deadline=trio.current_time() + FETCH_S_MAX)
+                await replica.read(link)
+        texts = (
+            describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(record)
+            for record in filter(replica.lacks, source.facts.values())
+        )
+        listed = list(dict.fromkeys(filter(None, texts)))
+        for text in listed[:SET_ASIDE_LISTED_MAX]:
+            report(f"{survivor.node} lacks {text}")
+        if unlisted := listed[SET_ASIDE_LISTED_MAX:]:
+            report(f"{survivor.node} lacks {len(unlisted):,} more")
+        if keys := _lacking_keys(source, replica):
+            return (
+                f"it has keys that {survivor.node} lacks ({summary(keys)}). Give --keep-keys to copy them to the "
+                "cluster, or --force to destroy them"
+            )
+    for text in set_aside:
+        report(f"{suspended.node} has set aside: {text}")
+    return "it has set aside updates that no other member has. Give --force to destroy them" if set_aside else ""
+
+
+def _lacking_keys(source: MemberRecords, replica: MemberRecords) -> list[Fact]:
+    return [record for record in source.facts.values() if replica.lacks(record) and is_new_key(record, replica.get)]
