@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo, UseKey
+from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo, Objects, UseKey
 from keycluster.cluster.wire.hsm_mechanisms import Hash, ImportKey, KeyType, Mechanism, Operation, Usage
 from keycluster.cluster.wire.pkcs11 import CKM
 
@@ -35,6 +35,7 @@ __all__ = [
     "Mechanism",
     "MemberAddress",
     "ObjectInfo",
+    "Objects",
     "Operation",
     "Spread",
     "Usage",

@@ -45,6 +45,7 @@ from keycluster.cluster.wire.hsm_applications import (
     ListObjects,
     LogInCryptoUser,
     ObjectInfo,
+    Objects,
     ReadImportKey,
     SetAttributes,
     ShareKey,
@@ -71,6 +72,10 @@ CONNECTIONS_MAX: Final = 8
 """The maximum number of concurrent calls. Further threads wait."""
 BATCH_MAX: Final = 64
 BATCH_BYTES_MAX: Final = 512 << 10
+INCOMPLETE_TEXT: Final = (
+    "every member that responds is behind or cut off, so other objects may exist: try again when the others can be "
+    "reached, or after the officer has removed those that are lost"
+)
 
 _TRY_ANOTHER: Final = (HsmCode.KEY_NOT_FOUND, HsmCode.USER_NOT_FOUND, HsmCode.TOO_FEW_COPIES, HsmCode.NOT_ENABLED)
 """Errors of a member that may lag or be partitioned. They are final once every reachable member has been tried."""
@@ -172,14 +177,48 @@ class HsmClient:
 
     # Objects.
 
-    def objects(self) -> list[ObjectInfo]:
-        """Lists the user's objects, and then those that are shared with it. Private data needs a login."""
+    def objects(self, where: Callable[[ObjectInfo], object] | None = None) -> list[ObjectInfo]:
+        """Lists the user's objects, and then those that are shared with it. Private data needs a login.
+
+        `where` selects some of them. If none is found and no member has a complete list, it raises `HsmUnavailable`.
+        """
+        listed = self.listing()
+        found = [each for each in listed.objects if where is None or where(each)]
+        if not found and not listed.is_complete:
+            raise HsmUnavailable(INCOMPLETE_TEXT)
+        return found
+
+    def listing(self) -> Objects:
+        """Returns all `objects`, and `is_complete`: false if every member that responds is behind or cut off."""
         found: list[ObjectInfo] = []
+        is_complete = True
         while True:
-            page = self._read(ListObjects(found[-1].name if found else b"", HSM_LINK_VERSION)).objects
-            found += page
-            if len(page) < OBJECTS_PER_PAGE:
-                return found
+            request = ListObjects(found[-1].name if found else b"", HSM_LINK_VERSION)
+            page: Objects = self._best_page(request) if is_complete else self._read(request)
+            found += page.objects
+            is_complete &= page.is_complete
+            if len(page.objects) < OBJECTS_PER_PAGE:
+                return Objects(tuple(found), is_complete)
+
+    def _best_page(self, request: ListObjects) -> Objects:
+        """Returns a page of a complete list or, after one round through the members, the longest incomplete one."""
+        incomplete: dict[MemberAddress, Objects] = {}
+
+        def send(connection: Connection, timeout_s: float) -> Objects:
+            page: Objects = connection.call(request, timeout_s=timeout_s)
+            if not page.is_complete:
+                incomplete[connection.member] = page
+                raise HsmRefusal(HsmCode.KEY_NOT_FOUND, INCOMPLETE_TEXT)
+            return page
+
+        try:
+            return self._run(send)
+        except HsmRefusal as refusal:
+            if not incomplete or not _may_succeed_elsewhere(refusal):
+                raise
+        member = max(incomplete, key=lambda each: len(incomplete[each].objects))
+        self._prefer(member)
+        return incomplete[member]
 
     def generate_key(
         self, key_type: KeyType, usage: Usage, attributes: Attributes, *, mechanisms: Sequence[int] = ()

@@ -157,6 +157,8 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
 class Objects(HsmMessage, frozen=True, gc=False):
     objects: tuple[ObjectInfo, ...]
     """Fewer than `OBJECTS_PER_PAGE` means that there are no more."""
+    is_complete: bool = True
+    """False if other members may have objects that this one lacks. Link version 4."""
 
 
 class GenerateKey(HsmRequest, frozen=True, gc=False):

@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec import structs
 
-from keycluster.client.hsm.client import HsmClient
+from keycluster.client.hsm.client import INCOMPLETE_TEXT, HsmClient, HsmUnavailable
 from keycluster.client.hsm.pkcs11 import templates
 from keycluster.client.hsm.pkcs11.attributes import USAGE_ATTRIBUTES, Pkcs11Object, number, present
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
@@ -59,13 +59,16 @@ class ObjectTable:
         """Makes the next search list the objects again."""
         self._listed_at = -CACHE_S
 
-    def refresh(self) -> None:
+    def refresh(self) -> bool:
+        """Lists the objects again. Returns whether the list is complete."""
         with self._lock:
             listed_at, objects = time.monotonic(), {}
-            for info in self._client.objects():
+            listing = self._client.listing()
+            for info in listing.objects:
                 if not read_extra(info.attributes).is_session_key:
                     objects.update(self._present(info))
             self._token, self._listed_at = objects, listed_at
+            return listing.is_complete
 
     def find(self, template: Template, *, with_private: bool) -> list[int]:
         def search() -> list[int]:
@@ -78,8 +81,10 @@ class ObjectTable:
 
         if time.monotonic() - self._listed_at < CACHE_S and (found := search()):
             return found
-        self.refresh()
-        return search()
+        is_complete = self.refresh()
+        if not (found := search()) and not is_complete and template.get(CKA.TOKEN, True):
+            raise HsmUnavailable(INCOMPLETE_TEXT)
+        return found
 
     # Creation.
 

@@ -22,7 +22,7 @@ from keycluster.cli.common.hsm_tenant import report_change, warn
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.common.text_files import read_bytes
-from keycluster.client.hsm.client import HsmClient, HsmUnavailable
+from keycluster.client.hsm.client import INCOMPLETE_TEXT, HsmClient, HsmUnavailable
 from keycluster.client.hsm.credentials import CredentialsError, read_credentials
 from keycluster.client.hsm.signing import sign_digest, sign_request
 from keycluster.client.hsm.wrapping import wrap_key
@@ -163,12 +163,15 @@ def _mechanisms(options: argparse.Namespace, key_type: KeyType) -> list[int]:
 
 def _check_unique(client: HsmClient, attributes: Attributes) -> None:
     """PKCS #11 allows duplicates, but programs that look a key up by label or id would then pick either."""
-    own = [each for each in client.objects() if each.owner == client.credentials.user]  # A shared key yields its names.
+    listing = client.listing()
+    own = [each for each in listing.objects if each.owner == client.credentials.user]  # A shared key yields its names.
     for each in own:
         if each.key_type is not None and each.attributes.label == attributes.label:
             raise CommandFailed(f"a key labelled {attributes.label!r} exists already", hint=LIST_HINT)
         if each.key_type is not None and each.attributes.id == attributes.id:
             raise CommandFailed(f"a key with the id {attributes.id.hex()} exists already", hint=LIST_HINT)
+    if not listing.is_complete:
+        raise CommandFailed(f"nothing was created: {INCOMPLETE_TEXT}", code=HsmCode.TOO_FEW_COPIES)
 
 
 def _print_created(key: ObjectInfo, output: Output) -> None:
@@ -181,7 +184,12 @@ def _print_created(key: ObjectInfo, output: Output) -> None:
 
 def run_list(options: argparse.Namespace, output: Output) -> None:
     with _client(options, logs_in=False) as client:
-        print_objects(client.objects(), output)
+        listing = client.listing()
+    if not listing.is_complete:
+        if not listing.objects:
+            raise CommandFailed(INCOMPLETE_TEXT)
+        warn(INCOMPLETE_TEXT)
+    print_objects(listing.objects, output)
 
 
 def print_objects(objects: Sequence[ObjectInfo], output: Output) -> None:
@@ -267,7 +275,7 @@ def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> i
     if options.user is not None and not re.match(SHARED_WITH_PATTERN, options.user):
         raise CommandFailed(f"{options.user!r} is neither a crypto user's name nor kmip/GROUP")
     with _client(options) as client:
-        objects, user = client.objects(), options.user or client.credentials.user
+        objects, user = client.listing().objects, options.user or client.credentials.user
         if is_shared:
             name = _find(objects, options.key).name
             missing = list(client.share(name, user).missing)
@@ -281,7 +289,7 @@ def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> i
 
 def run_delete(options: argparse.Namespace, output: Output) -> int:
     with _client(options) as client:
-        objects = client.objects()
+        objects = client.listing().objects
         if name := _unlisted_name(objects, options.key):
             names = [name]
         else:

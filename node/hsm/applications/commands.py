@@ -156,7 +156,7 @@ class ApplicationCommands:
             link_version=request.link_version,
             is_logged_in=client.role is not HsmRole.APPLICATION,
         )
-        return Objects(tuple(objects))
+        return Objects(tuple(objects), is_complete=not self._keys.may_lack_objects)
 
     async def _read_import_key(self, _client: ClientSession, _request: ReadImportKey, _id: bytes) -> WrappingKey:
         return WrappingKey(await self._keys.import_key())

@@ -119,6 +119,10 @@ class ApplicationKeys:
 
     # Reads.
 
+    @property
+    def may_lack_objects(self) -> bool:
+        return self._others.may_lack_objects
+
     def visible(self, account: Account, name: bytes) -> ObjectInfo:
         """Describes an object that the account owns, or a key that is shared with it."""
         if owner_of(self._find(account, name)) != account and name not in self._shared.of(account):

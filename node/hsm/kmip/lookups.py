@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.node.hsm.kmip.attributes import (
     Attribute,
@@ -55,6 +56,8 @@ async def locate(call: Call, fields: Fields) -> Payload:
     if StorageStatus.ONLINE in storage and any(map(_selects_shared, wanted)):
         shared = call.keeper.token_keys.shared(call.client.owner)
         found += [(0, kept.uid) for kept in shared if _fits(call, kept, wanted)]  # A new share never comes first.
+    if not found and call.keeper.may_lack_objects:  # Rule H5.
+        raise HsmRefusal(HsmCode.NOT_READY, "another member may have such an object")
     newest_first = found[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
     uids = [uid for _, uid in newest_first]
     call.placeholder = uids[0] if len(uids) == 1 else ""

@@ -38,7 +38,7 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.node.hsm.facts import RecordId, RecordRefused, has_key
 from keycluster.node.hsm.state.adoption import AdoptionSource, check_source, knows_all_members
-from keycluster.node.hsm.state.durability import is_cut_off
+from keycluster.node.hsm.state.durability import AZS_MIN, is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.set_aside import describe_update, undecided_updates
@@ -139,6 +139,16 @@ class PeerConnections:
         """The reason why this token lacks keys that other members have, or "" if it lacks none."""
         others = self._sharing.others() if self._lacking else {}
         return next((reason for node, reason in self._lacking.items() if node in others), "")
+
+    @property
+    def may_lack_objects(self) -> bool:
+        """Whether this node can't import some keys, or the members that it can't reach could create one alone."""
+        # Rule H5. If such a member reported a key as absent:
+        #   1. A program creates its key at A and B, while C is cut off or lacks the masking keys.
+        #   2. The program restarts, and searches at C.
+        #   3. It finds nothing, and creates a second key with that label at A.
+        unreached_azs = {member.az for node, member in self._sharing.others().items() if node not in self._links}
+        return bool(self.lacking) or len(unreached_azs) >= AZS_MIN
 
     def note_lacking(self, node: NodeId, reason: str) -> None:
         """Notes that the token couldn't import a key. It is retried at the next poll of that member."""

@@ -29,6 +29,7 @@ from keycluster.cluster.wire.hsm_applications import (
     Creation,
     EnableApplications,
     GenerateKey,
+    ListObjects,
     SetCryptoUser,
     ShareKey,
     UseKey,
@@ -574,6 +575,18 @@ class Model:
             await cluster.stop(place)
         await self.heal()
 
+    async def search_at_a_cut_off_member(self) -> None:
+        a, b, c = await self._three_azs()
+        await self._isolate(c)
+        await self.generate_key(a)
+        key, label = self.items[-1], name(self.random.randbytes(8).hex())
+        assert (await call(a, *create(label))).refusal is None
+        for node in (b, c):
+            located = await call(node, Operation.LOCATE, [label])
+            assert located.payload or located.refusal, "a complete list lacks a key"
+            page = await node.commands.carry_out(replace(self.owner), ListObjects(key.name[:-1]), b"")
+            assert page.is_complete is any(each.name == key.name for each in page.objects)
+
     # Checks.
 
     def _is_held(self, item: Item) -> bool:
@@ -637,6 +650,7 @@ SCENARIOS = [
     Model.revoke_with_fast_clock,
     Model.rotate_with_fast_clock,
     Model.remove_the_only_holders,
+    Model.search_at_a_cut_off_member,
 ]
 WEIGHTS = {
     Model.make_key: 6, Model.create_object: 8, Model.generate_key: 10, Model.share: 8, Model.create_user: 6,
