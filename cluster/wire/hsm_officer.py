@@ -117,6 +117,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     store_warning: str = ""
     is_suspended: bool = False
     """Whether the member is removed, but still has its keys. Link version 4."""
+    time: int = 0
+    """The member's clock, in nanoseconds since 1970. 0 before link version 4."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):

@@ -148,7 +148,7 @@ class CommandHandler:
             DeleteKey: lambda client, request, _: keys.delete(request, is_officer=client.role is HsmRole.OFFICER),
             ListKeys: self._list_keys,
             GenerateRandom: self._generate_random,
-            ReadStatus: lambda _client, _request, _: members.status(users.status()),
+            ReadStatus: lambda _client, _request, _: members.status(users.status(), now=clock.wall()),
             SetPassword: lambda _client, request, _: access.set_password(request.user, request.password),
             DeleteUser: lambda _client, request, _: access.delete_user(request.user),
             RecordCertificate: lambda _client, request, _: access.record(request.certificate),

@@ -159,7 +159,7 @@ class MembershipCommands:
 
     # Requests from the officer.
 
-    async def status(self, users: tuple[UserStatus, ...]) -> HsmStatus:
+    async def status(self, users: tuple[UserStatus, ...], *, now: int) -> HsmStatus:
         token, reached = await self._token.status(), self._others.reached | {self.me.node}
         states = self._sharing.store.keys.values()
         return HsmStatus(
@@ -197,6 +197,7 @@ class MembershipCommands:
             store_verified=self._upkeep.verified_at,
             store_warning=self._upkeep.warning() or "",
             is_suspended=self.is_suspended,
+            time=now,
         )
 
     async def change(self, fact: Fact) -> Spread:

@@ -117,14 +117,14 @@ async def test_an_hsm_node_erases_a_deleted_key_from_its_files(tmp_path):
             before = rows()
             assert database.has_mark(REWRITTEN)
             await link.ask(DeleteKey(NAME), Spread)
-        deleted, verified = before - rows(), (await node.members.status(())).store_verified
+        deleted, verified = before - rows(), (await node.members.status((), now=0)).store_verified
         assert is_on_disk()
         assert not database.has_mark(REWRITTEN)
         node.upkeep.make_due()
         await trio.sleep(UPKEEP_POLL_S + 1)
         assert not is_on_disk()
         assert database.has_mark(REWRITTEN)
-        assert (await node.members.status(())).store_verified > verified
+        assert (await node.members.status((), now=0)).store_verified > verified
 
 
 @pytest.mark.virtual_time

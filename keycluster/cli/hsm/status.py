@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow_rotation
 from keycluster.cli.common.output import Output, printable
@@ -12,10 +12,12 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses
-from keycluster.node.hsm.officer.health import find_partitions, settled_statuses
+from keycluster.node.hsm.officer.health import clock_skews, find_partitions, settled_statuses
 from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION
 from keycluster.node.hsm.state.rotation_attempts import open_attempt_text
 from keycluster.node.hsm.tenant import KnownCluster
+
+SKEW_S_MAX: Final = 30
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
@@ -25,15 +27,16 @@ def status(options: argparse.Namespace, output: Output) -> int:
     """
 
     async def act(
-        officer: Officer, _known: KnownCluster, _environment: Environment
-    ) -> tuple[dict[NodeId, HsmStatus | str], Responses[HsmStatus]]:
+        officer: Officer, _known: KnownCluster, environment: Environment
+    ) -> tuple[dict[NodeId, HsmStatus | str], Responses[HsmStatus], dict[NodeId, int]]:
         await follow_rotation(officer, save=lambda _: None)  # Saving would disturb a rotation that is running.
         with suppress(OfficerFailed):  # The table shows the reason.
             await officer.learn_members()
-        return await settled_statuses(officer), await officer.check_unconfirmed()
+        statuses = await settled_statuses(officer)
+        return statuses, await officer.check_unconfirmed(), await clock_skews(officer, statuses, environment.clock)
 
     session = OfficerSession(options)
-    responses, removed = session.run(act, settles=False)
+    responses, removed, skews = session.run(act, settles=False)
     is_rotating = session.tenant.is_rotating
     coordinators = {node for each in responses.values() if isinstance(each, HsmStatus) for node in each.coordinators}
     is_interrupted = bool(coordinators) or session.tenant.proposed is not None
@@ -49,7 +52,9 @@ def status(options: argparse.Namespace, output: Output) -> int:
         token = f"{response.token_kind} {response.token_label}"
         log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
         rows.append([node, response.az, state, token, f"{response.keys:,}", f"{response.scarce:,}", log])
-        members.append(_member_json(response, trouble) | {"CutOffFrom": list(cut_off)})
+        members.append(
+            _member_json(response, trouble) | {"CutOffFrom": list(cut_off), "ClockSkewSeconds": skews.get(node)}
+        )
     responding = {*removed.received, *(node for node, reason in removed.missing.items() if MISSED_ROTATION in reason)}
     unconfirmed = [{"Node": node, "Responds": node in responding} for node in (*removed.received, *removed.missing)]
     value = {"Members": members, "Partitioned": bool(partitions), "UnconfirmedRemovals": unconfirmed}
@@ -58,6 +63,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
         _print_stores(members)
+        _print_skews(skews)
         if partitions:
             print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
         _print_unconfirmed(removed)
@@ -76,6 +82,13 @@ def _print_stores(members: Sequence[Mapping[str, Any]]) -> None:
     for member in members:
         if member.get("StoreWarning"):
             print(printable(f"warning: {member['Node']}: {member['StoreWarning']}"))
+
+
+def _print_skews(skews: Mapping[NodeId, int]) -> None:
+    for node, skew_s in skews.items():
+        if abs(skew_s) > SKEW_S_MAX:
+            side = "ahead of" if skew_s > 0 else "behind"
+            print(printable(f"warning: {node}: its clock is {abs(skew_s):,} s {side} this machine's"))
 
 
 def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:

@@ -5,7 +5,7 @@ link.py            a connection that collects approvals, and sends them to the m
 member_records.py  copies of the members' signed records, and comparisons between them
 relay.py           carries revocations between members that are cut off from each other
 deletions.py       checks a deletion of application keys against each side of a partition
-health.py          finds partitions between members
+health.py          finds partitions between members, and wrong clocks
 suspension.py      compares a suspended member with the others, and has them keep its keys
 ceremony.py        creates and renews members
 restore.py         the ceremony that creates a member from a backup

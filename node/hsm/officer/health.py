@@ -1,13 +1,15 @@
-"""Finds partitions between members, from the statuses that they give the officer."""
+"""Finds partitions and wrong clocks, from the statuses that the members give the officer."""
 
 from collections.abc import Mapping
 from typing import Final
 
 import trio
 
-from keycluster.cluster.types import NodeId
+from keycluster.cluster.environment import Clock
+from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.hsm.officer.client import Officer, knows_own_removal
+from keycluster.node.hsm.officer.client import Officer, knows_own_removal, read_status
+from keycluster.node.hsm_link import HsmLink
 
 SETTLE_S_MAX: Final = 3.0
 """The time within which two running members connect, unless they can't. It covers their longest pause between dials."""
@@ -42,3 +44,18 @@ async def settled_statuses(officer: Officer) -> dict[NodeId, HsmStatus | str]:
         await trio.sleep(SETTLE_POLL_S)
         responses = await officer.statuses()
     return responses
+
+
+async def clock_skews(officer: Officer, statuses: Mapping[NodeId, HsmStatus | str], clock: Clock) -> dict[NodeId, int]:
+    """Returns the seconds by which each member's clock is ahead of this one, for the members that report their time.
+
+    It asks again, to time each request. Only the part of a difference counts that the round trip can't explain.
+    """
+
+    async def measure(link: HsmLink) -> int:
+        sent = clock.wall()
+        time = (await read_status(link)).time
+        return round((time - min(max(time, sent), clock.wall())) / SECOND)
+
+    reporting = {node for node, status in statuses.items() if isinstance(status, HsmStatus) and status.time}
+    return (await officer.ask_each(measure, [each for each in officer.members if each.node in reporting])).received

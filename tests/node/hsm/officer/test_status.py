@@ -122,3 +122,10 @@ async def test_a_certificate_of_the_other_kind_is_not_revoked(desk, tmp_path):
         _, serial = await officer.certify("db", "db")
         assert "KMIP client" in str(await officer.run("user", "revoke", serial, status=1))
         assert await officer.states() == {serial: "valid"}
+
+
+async def test_status_reports_a_wrong_clock(desk):
+    async with desk() as officer:
+        officer.cluster.hsm.clock_errors_s["hsm-b"] = 7_200
+        skews = [each["ClockSkewSeconds"] for each in (await officer.run("status"))["Members"]]
+        assert skews == [0, pytest.approx(7_200, abs=10)]
