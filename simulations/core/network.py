@@ -59,6 +59,7 @@ class Network:
     duplicate: float = 0.0
     cut: set[Link] = field(default_factory=set)
     clogged: set[Link] = field(default_factory=set)  # Frames on these links are held until the clog ends.
+    last_disturbed_arrival: int = 0  # The time by which all frames that were sent under link conditions have arrived.
     _cuts: dict[int, frozenset[Link]] = field(default_factory=dict)
     _clogs: dict[int, frozenset[Link]] = field(default_factory=dict)
     _conditions: dict[int, LinkConditions] = field(default_factory=dict)
@@ -74,6 +75,7 @@ class Network:
             return []
         copies = 2 if rng.random() < self.duplicate else 1
         delays = [self._delay(rng) for _ in range(copies)]
+        self.last_disturbed_arrival = max(self.last_disturbed_arrival, t + max(delays))
         if self._unfelt_conditions:
             self._look_at(delays, link, t)
         return delays

@@ -199,6 +199,9 @@ class CoreRun(ServedWorld):
             self.set_disk_stalls(node, False)
             self.resume(node)
             self.start(node)
+        # A delayed frame is still a fault. With a voter's clock from before a leap, it rightly stops members briefly.
+        if self.network.last_disturbed_arrival > self.t:
+            self.run_for(self.network.last_disturbed_arrival - self.t + SECOND)
         self._demand_service(list(self.machines))
         require_success(self)
         quiescence = Quiescence(self)
