@@ -47,7 +47,7 @@ def test_everyday_commands(site: Site) -> None:
     with section("monitoring", "Check a configuration") as step:
         assert "the bucket" not in step(site["a"])
     with section("load-balancing", "The public address") as step:
-        assert "KeyArn" in step(desk)
+        assert '"Keys": []' in step(desk)  # The application's keys are in another account.
     with section("rotation", "Domain keys") as step:
         step(desk)
     before = authority.read_text()
