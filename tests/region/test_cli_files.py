@@ -102,6 +102,10 @@ OTHERS = {
         "hsm quorum approve --key-file", "hsm quorum approve --out", "hsm rotate --backup", "hsm rotate --shares-to",
         "hsm rotate --new-passphrase-file", "hsm rotate --for-survivors",
     },
+    "the same functions read and write the files of `hsm quorum`": {
+        "region quorum new-key FILE", "region quorum set --officer", "region quorum recover --officer",
+        "region quorum approve REQUEST", "region quorum approve --key-file", "region quorum approve --out",
+    },
     "custodians' public keys (tests/cli/test_custodians.py)": {
         "region init --custodian", "recovery-key create --custodian", "hsm backup new-key --custodian",
         "hsm rotate --custodian",

@@ -59,6 +59,7 @@ NOT_LOOKED_UP = {
     "key check-failover KEY": "it passes the alias to each region; tests/region/test_failover.py has two",
     "kubernetes run-plugin --key": "it passes the alias to Encrypt; tests/region/test_kubernetes_kms.py moves one",
     "hsm quorum approve --key-file": "it names the file of an officer's key",
+    "region quorum approve --key-file": "it names the file of an officer's key",
     "hsm cluster-key delete KEY": "a key in an HSM has no alias",
     **{
         f"hsm key {command} KEY": "an application key has a label, not an alias"
