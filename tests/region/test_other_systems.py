@@ -66,6 +66,7 @@ SERVER_LINES = (
     "recover --config c", "restore b --config c --endpoints e", "config check c", "seal change --config c --key-file k",
     "access-key recover --config c --save s", "hsm status --tenant t", "bench", "simulate --core", "torture --dir d",
     "kubernetes-kms --key k --socket s", "kubernetes-init --settings s --pod p --host h", "setup", "key take-back b",
+    "region quorum recover --config c --threshold 1 --officer a=a",
 )  # fmt: skip
 USE_CLIENTS = """
 import asyncio, sys
