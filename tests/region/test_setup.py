@@ -184,7 +184,9 @@ def test_a_wrong_host_is_corrected_in_the_file(machine: SetupMachine, tmp_path: 
         other.run(*other.join, "--host", wrong, given=machine.token())
         other.config.write_text(other.config.read_text().replace(wrong, other.host))
         with other.serving():
-            assert wrong not in machine.run("status", "--json")
+            [status] = json.loads(machine.run("status", "--json"))["regions"].values()
+            assert wrong in json.dumps(status.pop("custody"))  # The admission stays on record.
+            assert wrong not in json.dumps(status)
 
 
 def test_a_bucket_that_the_regions_own_key_encrypts_is_refused(machine: SetupMachine, tmp_path: Path) -> None:
