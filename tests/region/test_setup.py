@@ -185,7 +185,7 @@ def test_a_wrong_host_is_corrected_in_the_file(machine: SetupMachine, tmp_path: 
         other.config.write_text(other.config.read_text().replace(wrong, other.host))
         with other.serving():
             [status] = json.loads(machine.run("status", "--json"))["regions"].values()
-            assert wrong in json.dumps(status.pop("custody"))  # The admission stays on record.
+            assert wrong in json.dumps(status.pop("custody"))  # The admission is a custody change.
             assert wrong not in json.dumps(status)
 
 

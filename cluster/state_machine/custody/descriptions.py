@@ -1,7 +1,7 @@
 """Describes each command that affects custody, for the officers who approve it and for `keycluster status`.
 
 A description names every field that decides who gains what (rule C3). It leaves out the ids and secrets that a proposer
-generates anew for each attempt. Descriptions are stored and signed, so they change only with a region version.
+generates for each attempt. Descriptions are stored and signed, so they change only with a region version.
 """
 
 import json
