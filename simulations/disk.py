@@ -399,7 +399,8 @@ class CrashDisk:
 
     def _sync_folder(self, folder: Path) -> None:
         """Makes a directory's new entries and removals durable. File contents aren't synced."""
-        for path in {path for path in (*self._durable_names, *self._files) if path.parent == folder}:
+        changed = {path for path, _ in self._durable_names.items() ^ self._files.items()}
+        for path in (path for path in changed if path.parent == folder):
             if path in self._files:
                 self._durable_names[path] = self._files[path]
             else:

@@ -16,7 +16,7 @@ class Truncate:
     size: int
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class MemoryFile:
     content: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
