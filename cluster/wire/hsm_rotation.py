@@ -77,7 +77,7 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
     certificate: Der
     """The member's certificate from the new CA."""
     awaited: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)] = ()
-    """The members that took part and without which the officer won't complete the rotation. Empty once it is."""
+    """Ignored. Release 0.4.0 sends it."""
 
 
 class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):

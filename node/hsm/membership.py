@@ -273,9 +273,7 @@ class MembershipCommands:
         rotations, caller = chain.after(request.ca_id) if is_member else (), self._living_member(public_key)
         if is_member and caller is None:
             return Facts(members, (), request.after, chain.id, rotations)  # So that it learns of its removal.
-        is_trusted = caller is not None and self._sharing.may_keep_updates(caller, request.ca_id)
-        if is_trusted is None:
-            raise HsmRefusal(HsmCode.NOT_READY, "this member can't tell whether the rotation is complete")
+        is_trusted = caller is not None and self._sharing.trusts(caller, request.ca_id)  # Rule H3.
         if is_member and request.link_version < self._sharing.store.link_version:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
         store, my_az = self._sharing.store, self.me.az

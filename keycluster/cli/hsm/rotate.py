@@ -228,7 +228,9 @@ def _plan_lines(plan: RotationPlan, renewal_days: int) -> list[str]:
         "These aren't available, and get them with --resume. Remove any whose disk may be stolen:": [
             *map(member, plan.absent)
         ],
-        "These are removed, with anything that only they have:": [*map(member, plan.removed)],
+        "These are removed. Any that responds erases its keys, even only copies; the others are suspended:": [
+            *map(member, plan.removed)
+        ],
         **{
             f"These {state.set_aside:,} updates that {node} has set aside are destroyed. To keep the keys, first run "
             f"`keycluster hsm rotate --resume --keep-keys {node}`:": [f"  {each}" for each in state.set_aside_listed]

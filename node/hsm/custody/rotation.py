@@ -86,7 +86,6 @@ class RotationCommands:
         state, generation = self._state, self._state.chain.generation
         if not generation:
             raise HsmRefusal(HsmCode.INVALID, "the cluster has never been rotated")
-        state.note_awaited(request.awaited)
         await self._tls.install(request.certificate)
         living = state.azs().keys()
         present = living & {*state.chain.rotations[-1].present} or living

@@ -340,6 +340,7 @@ class Officer:
         node: NodeId,
         *,
         force: bool = False,
+        suspends_if_silent: bool = False,
         distrusts: bool = False,
         keeps_keys: bool = False,
         patience_s: float = PATIENCE_S,
@@ -351,8 +352,8 @@ class Officer:
         is already removed, sends the same record again, and with `distrusts` awaits approvals only by the current
         quorum.
 
-        Without `force`, a member that doesn't respond is suspended. A repetition erases it if it has no only copy of a
-        key, or if `keeps_keys` has the others fetch those first.
+        Without `force`, or with `suspends_if_silent`, a member that doesn't respond is suspended. A repetition erases
+        it if all its keys have another copy, or if `keeps_keys` has the others fetch them first.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -384,7 +385,8 @@ class Officer:
         #   1. A and B store a key while C is down, and then lose power.
         #   2. C starts, and serves only once the officer has removed them.
         #   3. A and B return intact, and erase the only copies.
-        record = self._removal(removed, suspends=not force and not is_compared)
+        suspends = (suspends_if_silent and node in silent) if force else not is_compared
+        record = self._removal(removed, suspends=suspends)
         return await self._send_removal(removed, record, silent)
 
     async def _end_suspension(

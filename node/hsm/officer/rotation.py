@@ -42,7 +42,6 @@ from keycluster.node.hsm.officer.client import (
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
-from keycluster.node.hsm.state.replicated_state import AWAITED_S
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT
 from keycluster.node.hsm.tenant import CA_PATH_LENGTH, ProposedRotation, Tenant, certify
 from keycluster.node.hsm_link import HsmMember, LinkLost
@@ -184,7 +183,7 @@ async def remove_members(officer: Officer, plan: RotationPlan, *, progress: Call
         except ApprovalFailed as error:  # It is removed already, and mustn't hold up the rotation.
             progress(f"{node} still has its keys: {error}")
     for member in plan.removed:
-        await officer.remove(member.node, force=True)
+        await officer.remove(member.node, force=True, suspends_if_silent=True)
         progress(f"{member.node} is removed, whether or not the rotation succeeds")
 
 
@@ -331,7 +330,7 @@ async def continue_rotation(
     await officer.learn_members()
     for node in [member.node for member in officer.members if member.node in officer.unconfirmed]:
         progress(f"removing {node} again: the rotation's list of members is older than its removal")
-        await officer.remove(node, force=True)
+        await officer.remove(node, force=True, suspends_if_silent=True)
     tenant, reasons = officer.tenant, dict[NodeId, str]()
     fewest, until = len(officer.members) + 1, 0.0
     while True:
@@ -355,10 +354,6 @@ async def continue_rotation(
     waiting_azs = {member.node: member.az for member in officer.members if member.node in waiting}
     is_complete = present.isdisjoint(waiting) and not absence_obstacle(waiting_azs)
     removed = tuple(node for node in tenant.chain.rotations[-1].present if node not in living)
-    if is_complete and tenant.is_rotating and removed and waiting:
-        # An earlier run may have told them to keep the updates of the removed members, which the retired CA can cause.
-        progress(f"waiting {AWAITED_S:.0f} s, until {', '.join(waiting)} can no longer trust {', '.join(removed)}")
-        await trio.sleep(AWAITED_S)
     set_aside = {node: state for node, state in states.received.items() if state.set_aside}
     return RotationProgress(is_complete, dict(sorted(waiting.items())), set_aside, removed)
 
@@ -391,8 +386,6 @@ async def _continue_at(officer: Officer, member: HsmMember, state: RotationState
     """Returns the reason for a failure, or ""."""
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)
-    took_part = {*officer.tenant.chain.rotations[-1].present} if officer.tenant.is_rotating else set()
-    awaited = took_part & {each.node for each in officer.members}
     deadline = trio.current_time() + 3 * TRANSFER_S_MAX * len(officer.members)
     try:
         async with officer.link(member) as link:
@@ -400,7 +393,7 @@ async def _continue_at(officer: Officer, member: HsmMember, state: RotationState
             if stale := sorted(listed & officer.member_records.keys() - {each.node for each in officer.members}):
                 # It would give them the new masking keys.
                 return f"it hasn't learnt of the removal of {stale[0]}: run `keycluster hsm remove {stale[0]}` again"
-            await link.ask(ContinueRotation(certificate, tuple(sorted(awaited))), Done, deadline=deadline)
+            await link.ask(ContinueRotation(certificate), Done, deadline=deadline)
     except (LinkLost, HsmRefusal) as error:
         return str(error)
     return ""

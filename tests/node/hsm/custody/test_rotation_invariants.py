@@ -22,7 +22,7 @@ from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.backup_client import fetch_backup
-from keycluster.node.hsm.officer.rotation import continue_rotation
+from keycluster.node.hsm.officer.rotation import continue_rotation, plan_rotation, remove_members
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.identity.pki import public_key_of
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
@@ -172,7 +172,7 @@ async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation
 
 
 @pytest.mark.virtual_time
-async def test_a_member_that_took_part_does_not_learn_of_the_rotation_from_one_that_did_not(tmp_path):
+async def test_a_member_that_learns_of_the_rotation_from_an_absent_one_lists_its_updates(tmp_path):
     async with application_cluster(tmp_path, azs="abc") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web", places=[1])
         key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
@@ -183,16 +183,15 @@ async def test_a_member_that_took_part_does_not_learn_of_the_rotation_from_one_t
         await hsm.until(lambda: hsm.running[2].others.has_caught_up and "hsm-c" in hsm.running[1].others.reached)
         await web.delete(key.name)
         hsm.cuts.remove({"hsm-a", "hsm-c"})
-        await hsm.until(lambda: hsm.running[2].sharing.chain.generation == 1)
-        await hsm.until(lambda: "hsm-c" not in hsm.running[1].others.reached)
-        await trio.sleep(1)  # Several polls, in which it must not adopt the rotation.
-        assert hsm.running[1].sharing.chain.generation == 0
-        hsm.cuts.clear()
-        await hsm.until(lambda: not any(key.name in node.sharing.objects.by_name for node in hsm.running.values()))
+        await hsm.until(lambda: hsm.running[1].sharing.chain.generation == 1)
+        await reconnect(hsm)
+        progress = await continue_rotation(hsm.officer, environment=hsm.environment)
+        listed = progress.set_aside["hsm-b"].set_aside_listed
+        assert listed == (f"undone: the deletion of application object {key.name.hex()}",)
 
 
 @pytest.mark.virtual_time
-async def test_the_officer_lets_an_absent_member_pass_an_incomplete_rotation_on(tmp_path):
+async def test_an_absent_member_passes_an_incomplete_rotation_on(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await hsm.stop(2)
         await hsm.until(lambda: "hsm-c" not in hsm.running[0].others.reached)
@@ -205,35 +204,35 @@ async def test_the_officer_lets_an_absent_member_pass_an_incomplete_rotation_on(
         await hsm.stop(0)
         officer = hsm.officer
         await officer.remove("hsm-a", force=True)
-        with pytest.raises(OfficerFailed, match="hsm-b is running"):
-            await officer.remove("hsm-b")
         progress = await continue_rotation(officer, environment=hsm.environment)
         assert (progress.is_complete, progress.set_aside) == (True, {})
         await hsm.until(lambda: all(LATER in node.sharing.keys for node in hsm.running.values()))
 
 
 @pytest.mark.virtual_time
-async def test_the_rotation_is_not_complete_while_a_member_awaits_a_removed_one(tmp_path, monkeypatch):
-    for module in ("state.replicated_state", "officer.rotation"):
-        monkeypatch.setattr(f"keycluster.node.hsm.{module}.AWAITED_S", 8.0)
+async def test_a_rotation_suspends_the_removed_members_that_do_not_respond(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
-        retired = hsm.tenant.chain.id
-        await hsm.stop(2)
-        await hsm.until(lambda: "hsm-c" not in hsm.running[0].others.reached)
-        await begin_at_a_member_that_is_cut_off(hsm)
-        hsm.cuts[:] = [{"hsm-a", "hsm-b"}, {"hsm-b", "hsm-c"}]
-        await hsm.start(2)
-        absent = hsm.running[2].sharing
-        await hsm.until(lambda: absent.chain.generation == 1 and hsm.running[2].others.has_caught_up)
-        await hsm.stop(1)
-        await hsm.cut(0, 2)
+        await partition(hsm, [0, 1], [2])
+        await make_key(hsm, EARLIER)
+        for place in (0, 1):
+            await hsm.stop(place)
         officer = hsm.officer
-        assert not (await continue_rotation(officer, environment=hsm.environment)).is_complete
-        assert absent.may_keep_updates("hsm-b", retired)
-        await hsm.stop(2)
-        await officer.remove("hsm-b", force=True)
-        assert (await continue_rotation(officer, environment=hsm.environment)).is_complete
-        assert not absent.may_keep_updates("hsm-b", retired)
+        await remove_members(officer, await plan_rotation(officer, remove=["hsm-a", "hsm-b"], now_s=0), progress=print)
+        await rotate(hsm, officer=officer)
+        hsm.cuts.clear()
+        await hsm.start(0)
+        await hsm.until(lambda: hsm.running[0].sharing.is_removed)
+        await officer.remove("hsm-a", keeps_keys=True)
+        assert EARLIER in hsm.running[2].sharing.keys
+
+
+@pytest.mark.virtual_time
+async def test_a_running_member_that_missed_the_rotation_is_removed_only_by_force(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        await partition(hsm, [0, 1], [2])
+        await begin(hsm)
+        with pytest.raises(OfficerFailed, match="hsm-c is running"):
+            await hsm.officer.remove("hsm-c")
 
 
 @pytest.mark.virtual_time
