@@ -211,6 +211,16 @@ class RevocationFact(Struct, frozen=True, array_like=True):
     """The version of the `USER` record that revoked the client's access."""
 
 
+class RestrictionFact(Struct, frozen=True, array_like=True):
+    """The content of a restriction's record."""
+
+    kind: FactKind
+    name: bytes
+    """The kind and name of the record that it restricts."""
+    until_s: int = 0
+    """For a KMIP date, the time at which the permission ends."""
+
+
 class KeyFact(Struct, frozen=True, array_like=True):
     wrapped: bytes
     """The key material, wrapped under the masking key, which exists only in tokens."""

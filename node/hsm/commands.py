@@ -150,7 +150,7 @@ class CommandHandler:
             GenerateRandom: self._generate_random,
             ReadStatus: lambda _client, _request, _: members.status(users.status(), now=clock.wall()),
             SetPassword: lambda _client, request, _: access.set_password(request.user, request.password),
-            DeleteUser: lambda _client, request, _: access.delete_user(request.user),
+            DeleteUser: lambda client, request, _: access.delete_user(request.user, officer=client),
             RecordCertificate: lambda _client, request, _: access.record(request.certificate),
             RevokeCertificate: lambda _client, request, _: access.revoke(request.serial),
             ChangeMember: lambda _client, request, _: members.change(request.fact),

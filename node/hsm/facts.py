@@ -29,6 +29,7 @@ from keycluster.cluster.wire.hsm_facts import (
     KeyFact,
     MemberFact,
     ObjectFact,
+    RestrictionFact,
     RevocationFact,
     ShareFact,
     SuspensionFact,
@@ -154,7 +155,7 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
         loaded.verify(fact.signature, _signed(cluster_id, fact), ec.ECDSA(SHA256()))
     except InvalidSignature:
         raise RecordRefused(f"the record isn't validly signed by {fact.origin!r}") from None
-    kind = _CONTENTS.get(fact.kind)
+    kind = RestrictionFact if is_restriction(fact) else _CONTENTS.get(fact.kind)
     if kind is not None:
         content_of(fact, kind)
 

@@ -14,9 +14,9 @@ client is a key that the tenant's CA has certified; all nodes of a region presen
 import hmac
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic
 
 import msgspec
 import trio
@@ -24,15 +24,15 @@ import trio
 from keycluster.cluster.environment import Clock, Entropy, Helpers
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spread
-from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind, PasswordHash, UserFact
+from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.passwords import Passwords
-from keycluster.node.hsm.state.member_reports import restrict
+from keycluster.node.hsm.state.member_reports import new_restriction
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.restriction_records import Permission
+from keycluster.node.hsm.state.user_records import NO_EPOCH, U, account_permission, password_permission, stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 FAILURES_MAX: Final = 5
@@ -46,12 +46,13 @@ OFFICER_LEAP: Final = 1 << 24
 """Minimum amount by which an update by the officer raises the version of a user's record. The new version is also at
 least the Unix time in seconds times `OFFICER_LEAP`.
 
-So the update supersedes a lockout, a password change or an earlier update by the officer, even if it is made on a
-member that lags.
+So the update supersedes a lockout or a password change, even if it is made on a member that lags. Members before link
+version 4 also order the officer's own updates by it; later ones use `state/user_records.py`.
 """
-
-
-U = TypeVar("U", bound=UserFact)
+LOCKED_TEXT: Final = "too many wrong passwords: the officer can unlock the user"
+CONFLICT_TEXT: Final = (
+    "the password was set at two members that were cut off from each other: the officer must reset it"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +108,7 @@ class PasswordLogins(ABC, Generic[U]):
         """Raises `HsmRefusal` if the client's session has been revoked."""
 
     def _record(self, name: str) -> U | None:
-        fact = self._sharing.store.get(self.kind, name.encode())
-        return None if fact is None else content_of(fact, self.record_type)
+        return stored_user(self._sharing.store, self.record_type, name)
 
     def _snapshot(self, name: str) -> UserSnapshot[U]:
         fact = self._sharing.store.get(self.kind, name.encode())
@@ -149,7 +149,7 @@ class PasswordLogins(ABC, Generic[U]):
                 if self._has_no_guess_left(request.user, user):  # Writing the lockout has failed before.
                     user = await self._lock(base)
                 if user.is_locked:
-                    raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
+                    raise HsmRefusal(HsmCode.USER_LOCKED, CONFLICT_TEXT if user.epoch == NO_EPOCH else LOCKED_TEXT)
                 is_right = await self._is_right(request, user)
                 if self._snapshot(request.user) == base:
                     break
@@ -211,15 +211,15 @@ class PasswordLogins(ABC, Generic[U]):
         self.check(client)
 
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
-        """Deletes a user. Repeating that sends the deletion again, in case it wasn't durable. Raises `HsmRefusal`.
+        """Deletes a user. Repeating that writes the deletion again, in case it wasn't durable. Raises `HsmRefusal`.
 
         `check` runs immediately before the write, and may refuse it.
         """
         if self.find(name) is None:
             self._refuse_other_kind(name)
             check()
-            if (deletion := self._sharing.store.get(self.kind, name.encode())) is not None:
-                return await self._others.spread(deletion)
+            if (deleted := self._snapshot(name)).user is not None:
+                return await self._change_as_officer(deleted, deleted.user)
         self._existing(name)
         async with self._turns[name]:
             check()
@@ -239,16 +239,28 @@ class PasswordLogins(ABC, Generic[U]):
         return max(base.epoch + 1, self._clock.wall())
 
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
-        by_time = self._version_time_s(user) * OFFICER_LEAP - base.version
-        return await self._change(base, user, leap=max(OFFICER_LEAP, by_time))
+        """Writes a deletion or a reset, with its restriction records."""
+        sharing, by_time = self._sharing, self._version_time_s(user) * OFFICER_LEAP - base.version
+        account, password = account_permission(base.name, user), password_permission(base.name, user)
+        if base.name.startswith(KMIP_CLIENT):  # It has no password, and a `REVOCATION` record ends its certificates.
+            records = []
+        elif user.is_deleted:
+            records = new_restriction(sharing, account)
+        else:
+            lifts = [lift for each in (account, password) for lift in each.lifts(sharing.store, sharing.sign)]
+            records = [*lifts, *new_restriction(sharing, password)]
+        return await self._change(base, user, leap=max(OFFICER_LEAP, by_time), along_with=records)
 
-    async def _change(self, base: UserSnapshot[U], user: U, *, leap: int) -> Spread:
+    async def _change(self, base: UserSnapshot[U], user: U, *, leap: int, along_with: Sequence[Fact] = ()) -> Spread:
         """Writes version `base.version + leap` (compare-and-swap). Raises `HsmRefusal` if `base` is out of date."""
         if self._snapshot(base.name) != base:
             raise HsmRefusal(HsmCode.NOT_READY, f"another member has just updated the user {base.name!r}: try again")
-        return await self._others.spread(
-            await self._sharing.say(self.kind, base.name.encode(), msgspec.msgpack.encode(user), leap=leap)
-        )
+        content = msgspec.msgpack.encode(user)
+        record = await self._sharing.say(self.kind, base.name.encode(), content, leap=leap, along_with=along_with)
+        # Earlier lifts too: a member that has missed one would take the user for deleted, or two resets for a conflict.
+        permissions = account_permission(base.name, user), password_permission(base.name, user)
+        restrictions = (each for permission in permissions for each in permission.records(self._sharing.store))
+        return await self._others.spread(record, *restrictions)
 
 
 class Users(PasswordLogins[UserFact]):
@@ -264,12 +276,6 @@ class Users(PasswordLogins[UserFact]):
     ) -> None:
         super().__init__(sharing, others, entropy=entropy, helpers=helpers, clock=clock)
         self.clients: list[ClientSession] = []
-
-    def _record(self, name: str) -> UserFact | None:
-        user = super()._record(name)
-        if user is not None and Permission(self.kind, name.encode()).is_restricted(self._sharing.store):  # Rule H1.
-            return msgspec.structs.replace(user, is_deleted=True)
-        return user
 
     def is_shut_out(self, name: str) -> bool:
         """Whether the officer has deleted the user or KMIP client with this name.
@@ -337,24 +343,11 @@ class Users(PasswordLogins[UserFact]):
                 raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
             self._wrong.pop(name, None)
             base = self._snapshot(name)
-            permission = Permission(self.kind, name.encode())
-            lifts = permission.lifts(self._sharing.store, self._sharing.sign)
-            spread = await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
-            await self._sharing.learn(lifts)
-            return await self._spread_restrictions(permission, spread)
+            return await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
 
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
         """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
             base = self._snapshot(name)
             return await self._change_as_officer(base, UserFact(PasswordHash(b"", b""), base.epoch, is_deleted=True))
-        spread, permission = await super().delete(name, check=check), Permission(self.kind, name.encode())
-        if not name.startswith(KMIP_CLIENT):  # A `REVOCATION` record ends a KMIP client's certificates.
-            await restrict(self._sharing, permission)
-        return await self._spread_restrictions(permission, spread)
-
-    async def _spread_restrictions(self, permission: Permission, update: Spread) -> Spread:
-        """Sends a user's restriction records. Returns the members that lack them or the update that they belong to."""
-        if not (records := permission.records(self._sharing.store)):
-            return update
-        return Spread(tuple(sorted({*update.missing, *(await self._others.spread(*records)).missing})))
+        return await super().delete(name, check=check)

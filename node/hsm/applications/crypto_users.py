@@ -34,7 +34,8 @@ RESERVED_NAMES: Final = (OFFICER, KMS_USER)
 ERA_S: Final = 1 << 25
 """About a year. Deleting a user, and creating it again, each move its record's version this far into the future.
 
-So a reset at a member that missed the deletion can't bring the user back, although it is the later update.
+So a reset at a member that missed the deletion neither replaces the name's next user nor, before link version 4, brings
+the deleted one back.
 """
 ERAS_MAX: Final = 1 << 13
 """Keeps versions below 2^63. After half as many users of one name, only the time orders its updates."""

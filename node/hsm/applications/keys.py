@@ -68,11 +68,12 @@ from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.state.durability import is_durable, require_durable
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
-from keycluster.node.hsm.state.member_reports import require_version, restrict
+from keycluster.node.hsm.state.member_reports import new_restriction, require_version
 from keycluster.node.hsm.state.objects import RESTRICTION_STEP, Account, owner_of
-from keycluster.node.hsm.state.peer_connections import CATCH_UP_CHECK_S, RESPONSE_S_MAX, PeerConnections
+from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import Permission
+from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
 from keycluster.node.hsm.token.masking import Purpose
@@ -186,8 +187,7 @@ class ApplicationKeys:
 
     def _is_deleted(self, owner: Account) -> bool:
         """A key outlives its owner if it was created at a member that had missed the owner's deletion."""
-        record = self._sharing.store.get(FactKind.CRYPTO_USER, owner.name.encode())
-        user = None if record is None else content_of(record, CryptoUserFact)
+        user = stored_user(self._sharing.store, CryptoUserFact, owner.name)
         return user is not None and user.generation + user.is_deleted > owner.generation
 
     def _find(self, account: Account, name: bytes, *, must_own: bool = False) -> ObjectFact:
@@ -421,23 +421,13 @@ class ApplicationKeys:
         _require_everywhere((await self._others.spread(proposal)).missing)
         delivered = await self._store_attributes(name, attributes, proposal.version + Stage.DELIVERED)
         _require_everywhere((await self._others.spread(delivered)).missing)
-        _require_everywhere(await self._poll_all())
+        peers = self._sharing.others().keys()
+        _require_everywhere(sorted(peers - await self._others.catch_up_with(peers)))
         if not protections(attributes) <= protections(self.visible(account, name).attributes):
             text = "a concurrent update replaced this restriction: read the object's attributes, and set it again"
             raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
         await self._others.tell([await self._store_attributes(name, attributes, proposal.version + Stage.CONFIRMED)])
         return Spread(())
-
-    async def _poll_all(self) -> list[NodeId]:
-        """Fetches the new records of every other member. Returns the members that didn't respond in time."""
-        began = trio.current_time()
-        self._others.poll_now()
-        while True:
-            waited_s = trio.current_time() - began
-            unheard = sorted(node for node in self._sharing.others() if self._others.unpolled_s(node) > waited_s)
-            if not unheard or waited_s >= RESPONSE_S_MAX:
-                return unheard
-            await trio.sleep(CATCH_UP_CHECK_S)
 
     def _durable(self, spread: Spread) -> Spread:
         require_durable(self._sharing.azs(), missing=spread.missing)
@@ -493,7 +483,7 @@ class ApplicationKeys:
         await self._record_names([other])
         permission = _share_permission(name, other)
         record = await self._store(FactKind.KEY_SHARE, permission.name, ShareFact(other.generation, False))
-        await restrict(self._sharing, permission)
+        await self._sharing.learn(new_restriction(self._sharing, permission))
         return self._durable(await self._others.spread(record, *permission.records(self._sharing.store)))
 
     async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
@@ -589,11 +579,8 @@ class ApplicationKeys:
         name, content = option_record_name(account.name, option), UserOptionFact(account.generation, is_allowed)
         record = self._sign(FactKind.USER_OPTION, name, content)
         permission, store = Permission(record.kind, name, account.generation), self._sharing.store
-        if is_allowed:
-            await self._sharing.learn([record, *permission.lifts(store, self._sharing.sign)])
-        else:
-            await self._sharing.learn([record])
-            await restrict(self._sharing, permission)
+        more = permission.lifts(store, self._sharing.sign) if is_allowed else new_restriction(self._sharing, permission)
+        await self._sharing.learn([record, *more])
         return await self._others.spread(record, *permission.records(store))
 
     # Key operations.

@@ -148,6 +148,8 @@ SCHEDULED_IN: Final = {
 }
 
 STRICTER: Final = {Name.SENSITIVE: True, Name.EXTRACTABLE: False}
+END_DATES: Final = (Name.PROTECT_STOP_DATE, Name.DEACTIVATION_DATE)
+"""The dates from which a key no longer encrypts or signs."""
 
 
 class Attribute(Struct, frozen=True, array_like=True):

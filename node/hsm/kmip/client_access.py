@@ -15,6 +15,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
+from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.custody.quorum import check_certificate
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.state.certificates import (
@@ -81,11 +82,14 @@ class ClientAccess:
             fact = await self._sharing.say(FactKind.REVOCATION, name, content)
         return await self._others.spread(fact)
 
-    async def delete_user(self, name: str) -> Spread:
+    async def delete_user(self, name: str, *, officer: ClientSession) -> Spread:
         """Deletes a user, or blocks a KMIP client and revokes its certificates."""
         missing = set((await self._users.delete(name)).missing)
         if name.startswith(KMIP_CLIENT) and not await self._upgrade_advice():
-            missing.update((await self._revoke_all(name, until_s=self._newest_issue(name))).missing)
+            # Rule H2: the officer's clock dates certificates, so it must date their revocation too. If it is fast, one
+            # that was issued offline would otherwise count as later. Each command issues the officer's own certificate.
+            until_s = max(self._newest_issue(name), ClientCertificate.read(officer.certificate).issued_s)
+            missing.update((await self._revoke_all(name, until_s=until_s)).missing)
         return Spread(tuple(sorted(missing)))
 
     async def set_password(self, name: str, password: str) -> Spread:
@@ -110,8 +114,7 @@ class ClientAccess:
         return 0 if fact is None else fact.version
 
     def _newest_issue(self, name: str) -> int:
-        """Returns a time at or after the issue of all the client's certificates, even if the officer's clock is
-        ahead."""
+        """Returns the current time, or the time of the client's last recorded certificate if that is later."""
         recorded = filter(None, map(recorded_certificate, self._store.of(FactKind.OBJECT)))
         return max([self._clock.wall() // SECOND, *(each.issued_s for each in recorded if each.name == name)])
 

@@ -232,7 +232,7 @@ async def _change(
     attributes = kept.attributes
     for name, value in changes:
         attributes = with_value(attributes, name, value)
-    await call.keeper.store(replace(kept, attributes=attributes, changed_s=call.now_s), weight)
+    await call.keeper.store(kept.changed(attributes, call.now_s), weight)
 
 
 def _words(state: State) -> str:

@@ -3,11 +3,10 @@
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.node.hsm.kmip.attributes import (
+    END_DATES,
     Attribute,
     Name,
     RequestAttribute,
@@ -184,4 +183,6 @@ async def delete_attribute(call: Call, fields: Fields) -> Payload:
 async def _store(call: Call, kept: ManagedObject, attributes: tuple[Attribute, ...], new: Attribute | None) -> None:
     if new is not None:
         await check_names(call, (new,), ResultReason.ILLEGAL_OPERATION)
-    await call.keeper.store(replace(kept, attributes=attributes, changed_s=call.now_s))
+    await call.keeper.store(kept.changed(attributes, call.now_s))
+    if new is not None and new.name in END_DATES:
+        await call.keeper.record_end_date(kept.uid, new.name, value_of(new.value, Kind.DATE, int))

@@ -82,6 +82,9 @@ class ManagedObjectStore:
         """Updates the object, and returns once it is on disk in two AZs."""
         await self._shared.put(kept, weight)
 
+    async def record_end_date(self, uid: str, name: str, until_s: int) -> None:
+        await self._shared.record_end_date(uid, name, until_s)
+
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
         return self._shared.is_unacknowledged(kept)
 

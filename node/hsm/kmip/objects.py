@@ -110,7 +110,15 @@ class ManagedObject(Struct, frozen=True, array_like=True):
             return State.COMPROMISED
         if is_revoked or self.passed(Name.DEACTIVATION_DATE, now_s):
             return State.DEACTIVATED
-        return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, now_s) else State.PRE_ACTIVE
+        # Rule H2: an object that was active at its last change is active everywhere. Otherwise a member with a slower
+        # clock than Activate's would refuse to revoke it, and permit Destroy.
+        return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, max(now_s, self.changed_s)) else State.PRE_ACTIVE
+
+    def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
+        """Returns the object with new attributes. An active object's Last Change Date never precedes its activation."""
+        if (activated_s := self.number(Name.ACTIVATION_DATE)) is not None and activated_s <= self.changed_s:
+            now_s = max(now_s, activated_s)
+        return msgspec.structs.replace(self, attributes=attributes, changed_s=now_s)
 
     def values(self, name: str, now_s: int) -> list[Item]:
         """Returns all values of a stored or derived attribute."""

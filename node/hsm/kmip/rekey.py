@@ -6,8 +6,6 @@ name, Locate lists the replacement first, and a retry completes the operation.
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from keycluster.node.hsm.kmip.attributes import (
     OWN,
     RULES,
@@ -48,7 +46,7 @@ async def rekey(call: Call, fields: Fields) -> Payload:
         attributes = with_link(remaining, LinkType.REPLACEMENT, new.uid)
         await call.keeper.create([new])
         call.detail = new.uid
-        await call.keeper.store(replace(old, attributes=attributes, changed_s=call.now_s))
+        await call.keeper.store(old.changed(attributes, call.now_s))
     call.placeholder = new.uid
     return (call.identifier(new.uid),)
 

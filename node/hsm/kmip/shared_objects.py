@@ -2,7 +2,7 @@
 
 The record with the highest version wins, whichever member wrote it. Deactivation, compromise and destruction each raise
 the version by far more than the one before, so they win over lesser concurrent updates on other members.
-Sensitive and Extractable don't depend on that order (`state/restriction_records.py`).
+Sensitive, Extractable and the dates that end a key's use don't depend on that order (`state/restriction_records.py`).
 
 A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
 or out of space fails the request before anything has changed. If the second fails, a new object stays withheld (hidden
@@ -24,13 +24,13 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FACT_BYTES_MAX, Fact, FactKind
 from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, KMIP_OBJECT, is_kmip_object
 from keycluster.node.hsm.keys import refusal_of
-from keycluster.node.hsm.kmip.attributes import STRICTER, Name, with_value
+from keycluster.node.hsm.kmip.attributes import END_DATES, STRICTER, Name, with_value
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason, Tag
-from keycluster.node.hsm.kmip.ttlv import boolean
+from keycluster.node.hsm.kmip.ttlv import boolean, date
 from keycluster.node.hsm.state.durability import require_durable
-from keycluster.node.hsm.state.member_reports import restrict, write_report
+from keycluster.node.hsm.state.member_reports import new_restriction, write_report
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import Permission
@@ -84,6 +84,11 @@ class SharedObjects:
             if Permission(fact.kind, fact.name, flag).is_restricted(store) and kept.number(flag) != value:  # Rule H1.
                 attributes = with_value(kept.attributes, flag, boolean(Tag.ATTRIBUTE_VALUE, value))
                 kept = msgspec.structs.replace(kept, attributes=attributes)
+        for name in END_DATES:
+            until_s = Permission(fact.kind, fact.name, name).until_s(store)
+            if until_s is not None and not kept.passed(name, until_s):  # Rule H1.
+                attributes = with_value(kept.attributes, name, date(Tag.ATTRIBUTE_VALUE, until_s))
+                kept = msgspec.structs.replace(kept, attributes=attributes)
         return kept
 
     @property
@@ -111,6 +116,14 @@ class SharedObjects:
         second AZ is available. If that AZ was lost during the write, the write may still take effect.
         """
         await self._say(kept.uid, kept.version, _encode(kept), weight)
+
+    async def record_end_date(self, uid: str, name: str, until_s: int) -> None:
+        """Keeps concurrent updates from undoing one of `END_DATES`. Raises `HsmRefusal` unless two AZs have that."""
+        sharing, permission = self._sharing, Permission(FactKind.OBJECT, _name(uid), name)
+        lifts = permission.lifts(sharing.store, sharing.sign)
+        await sharing.learn([*lifts, *new_restriction(sharing, permission, until_s=until_s)])
+        if not await self._tell(permission.records(sharing.store)) & self._in_other_azs():
+            raise _too_few_copies()
 
     async def confirm(self, uid: str, weight: VersionStep) -> bool:
         """Sends a revoked or destroyed object to all members. Raises `HsmRefusal` unless that makes it durable.
@@ -181,7 +194,7 @@ class SharedObjects:
             if kept is not None and kept.number(flag) == STRICTER[flag] and not kept.number(since_creation):
                 permission = Permission(fact.kind, fact.name, flag)
                 if not permission.is_restricted(store):
-                    await restrict(self._sharing, permission)
+                    await self._sharing.learn(new_restriction(self._sharing, permission))
                 records += permission.records(store)
         return records
 

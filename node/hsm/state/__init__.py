@@ -4,6 +4,7 @@ secrets.py           the sealed secrets, and the layout of the data directory
 record_store.py      the database of signed records
 replicated_state.py  verifies and merges records
 restriction_records.py  restrictions that no concurrent update can undo
+user_records.py      a user's record, as those restrictions leave it
 adoption.py          switches to a new CA after a rotation
 rotation_attempts.py refuses admissions while a rotation may still take effect
 set_aside.py         the updates that a rotation has withdrawn, and that await the officer

@@ -4,11 +4,13 @@ from collections import Counter
 from typing import Final
 
 from keycluster.cluster.wire.hsm_applications import ContentType
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, UserFact
+from keycluster.cluster.wire.hsm_facts import CryptoUserFact, Fact, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import Counted
-from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, content_of, is_kmip_object
+from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, is_kmip_object
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
+from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 _CONTENTS: Final = {
@@ -44,10 +46,11 @@ def _count(state: ReplicatedState) -> dict[str, int]:
         if is_kmip_object(record):
             counts[Counted.KMIP_OBJECTS] += record.version < KMIP_DESTRUCTION_STEP and not store.is_withheld(record)
         counts[Counted.CREDENTIALS] += record.name.startswith(RECORD_PREFIX)
-    counts[Counted.CRYPTO_USERS] = sum(map(_is_user, store.of(FactKind.CRYPTO_USER)))
-    counts[Counted.SERVICE_USERS] = sum(map(_is_user, store.of(FactKind.USER)))
+    counts[Counted.CRYPTO_USERS] = sum(_is_user(store, each, CryptoUserFact) for each in store.of(FactKind.CRYPTO_USER))
+    counts[Counted.SERVICE_USERS] = sum(_is_user(store, each, UserFact) for each in store.of(FactKind.USER))
     return {kind.value: counts[kind] for kind in Counted}
 
 
-def _is_user(record: Fact) -> bool:
-    return not record.name.startswith(KMIP_CLIENT.encode()) and not content_of(record, UserFact).is_deleted
+def _is_user(store: RecordStore, record: Fact, record_type: type[UserFact]) -> bool:
+    user = stored_user(store, record_type, name := record.name.decode())
+    return user is not None and not user.is_deleted and not name.startswith(KMIP_CLIENT)

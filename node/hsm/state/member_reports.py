@@ -39,13 +39,14 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
     return UNREPORTED if record is None else content_of(record, MemberReport).link_version
 
 
-async def restrict(sharing: ReplicatedState, permission: Permission) -> None:
-    """Stores a restriction record, unless a member may run a release whose grants wouldn't lift it."""
+def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
+    """Signs a restriction record. Returns none while a member may run a release whose grants wouldn't lift it."""
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
         versions.discard(UNREPORTED)  # Link version 1 gets no records any more, so this member has only just joined.
-    if all(version >= hsm_features.RESTRICTION_RECORDS.since for version in versions):
-        await sharing.learn([permission.restriction(sharing.store, sharing.me.node, sharing.sign)])
+    if any(version < hsm_features.RESTRICTION_RECORDS.since for version in versions):
+        return []
+    return [permission.restriction(sharing.store, sharing.me.node, sharing.sign, until_s)]
 
 
 async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerConnections) -> str:

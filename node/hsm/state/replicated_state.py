@@ -42,12 +42,12 @@ from keycluster.node.hsm.state.adoption import AdoptionLock, AdoptionSource, ado
 from keycluster.node.hsm.state.key_material import KeyMaterialStore
 from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
 from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
+from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_link import HsmMember
 
 ENCRYPTIONS_MAX: Final = 2**32
 """Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""
-AWAITED_S: Final = 30.0
 UNTRUSTED_TEXT: Final = "one of the two members has yet to learn of a rotation"
 UNFINISHED_TEXT: Final = "a rotation is unfinished: run `keycluster hsm rotate --resume`"
 _KEYS: Final = (FactKind.KEY, FactKind.KEY_DELETED)
@@ -112,7 +112,6 @@ class ReplicatedState:
         """The names of the materials from a backup. No member has an encryption budget for them."""
         self._ended: set[bytes] = set()
         """Names of the key materials that belong to deleted keys but haven't been removed from the token yet."""
-        self._awaited: tuple[float, int, frozenset[NodeId]] = (0.0, 0, frozenset())
         self._index_keys()
 
     def _index_keys(self) -> None:
@@ -182,8 +181,7 @@ class ReplicatedState:
 
     def crypto_account(self, name: str) -> Account | None:
         """Returns the account of the crypto user that has this name now."""
-        record = self.store.get(FactKind.CRYPTO_USER, name.encode())
-        user = None if record is None else content_of(record, CryptoUserFact)
+        user = stored_user(self.store, CryptoUserFact, name)
         return None if user is None or user.is_deleted else Account(name, user.generation)
 
     # Rotations.
@@ -197,29 +195,11 @@ class ReplicatedState:
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether a member that obeys this CA may send records."""
+        """Whether a member that obeys this CA may send records, and keeps them when it adopts the current CA."""
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
         since = self.chain.ids.index(ca_id)
         return self.is_in_transition(since=since) and self.chain.has_taken_part(node, since=since)
-
-    def note_awaited(self, members: Iterable[NodeId]) -> None:
-        """Keeps the officer's statement about the last rotation briefly, because the officer may soon complete it."""
-        self._awaited = trio.current_time() + AWAITED_S, self.chain.generation, frozenset(members)
-
-    def may_keep_updates(self, node: NodeId, ca_id: bytes) -> bool | None:
-        """Whether a member that obeys this CA keeps its later updates when it adopts the current one.
-
-        One that took part may have acknowledged them while the rotation was incomplete. Or the officer has completed it
-        without that member, and the retired CA has caused them. Returns None if this member can't tell.
-        """
-        if ca_id == self.chain.id or ca_id not in self.chain.ids:
-            return ca_id == self.chain.id
-        since, (until, generation, awaited) = self.chain.ids.index(ca_id), self._awaited
-        is_known = self._token.masking_generation > since or self.is_in_transition(since=since)
-        if is_known or not self.chain.has_taken_part(node, since=since):
-            return self.trusts(node, ca_id)
-        return node in awaited if trio.current_time() < until and generation == self.chain.generation else None
 
     @property
     def may_create_keys(self) -> bool:
@@ -316,14 +296,17 @@ class ReplicatedState:
         """Signs a record as its origin, without storing it."""
         return self._signer.say(kind, name, content, version=version)
 
-    async def say(self, kind: FactKind, name: bytes, content: bytes, *, leap: int = 1) -> Fact:
+    async def say(
+        self, kind: FactKind, name: bytes, content: bytes, *, leap: int = 1, along_with: Sequence[Fact] = ()
+    ) -> Fact:
         """Signs and stores a new version of a record, as its origin. Raises `RecordRefused` or `TokenError`.
 
         `leap` is the version increment. The record supersedes concurrent updates that have a smaller one.
+        `along_with` are restriction records for the same transaction.
         """
         known = self.store.get(kind, name)
         record = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
-        learnt = await self.learn([record])
+        learnt = await self.learn([record, *along_with])
         if learnt.refused:
             raise RecordRefused(learnt.refused[0])
         return record

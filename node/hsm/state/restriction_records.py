@@ -12,12 +12,16 @@ number n by writing version n + 1, so it can't lift a restriction that it hasn't
 
 import hashlib
 from collections.abc import Callable
-from typing import NamedTuple
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.hsm.facts import RESTRICTION, is_restriction
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RestrictionFact
+from keycluster.node.hsm.facts import RESTRICTION, content_of, is_restriction
 from keycluster.node.hsm.state.record_store import RecordStore
+
+PREFIXES_CACHED: Final = 4_096
+"""Each request looks up its user's permissions, so their digests are cached."""
 
 
 class Permission(NamedTuple):
@@ -26,36 +30,48 @@ class Permission(NamedTuple):
     kind: FactKind
     name: bytes
     detail: str | int = ""
-    """A KMIP object's attribute, or the generation of the crypto user that has the share or option."""
+    """Tells one record's permissions apart: a KMIP attribute's name, or a crypto user's generation, for example."""
 
     def records(self, store: RecordStore) -> list[Fact]:
         """Returns each member's last restriction, or the record that has lifted it."""
-        names = sorted(store.restrictions.get(self._prefix(), ())) if store.restrictions else ()
+        names = sorted(store.restrictions.get(_prefix(self), ())) if store.restrictions else ()
         return [record for name in names if (record := store.get(FactKind.OBJECT, name)) is not None]
 
-    def is_restricted(self, store: RecordStore) -> bool:
-        return any(map(_is_in_force, self.records(store)))
+    def in_force(self, store: RecordStore) -> list[Fact]:
+        """Returns the restrictions that no grant has lifted. Each member has at most one."""
+        return list(filter(_is_in_force, self.records(store)))
 
-    def restriction(self, store: RecordStore, me: NodeId, sign: Callable[..., Fact]) -> Fact:
+    def is_restricted(self, store: RecordStore) -> bool:
+        return bool(self.in_force(store))
+
+    def until_s(self, store: RecordStore) -> int | None:
+        """Returns the earliest time at which a restriction ends this permission, or None if none is in force."""
+        return min((content_of(record, RestrictionFact).until_s for record in self.in_force(store)), default=None)
+
+    def restriction(self, store: RecordStore, me: NodeId, sign: Callable[..., Fact], until_s: int = 0) -> Fact:
         """Signs this member's next restriction, without storing it."""
-        name = self._prefix() + b"/" + me.encode()
+        name = _prefix(self) + b"/" + me.encode()
         known = store.get(FactKind.OBJECT, name)
         version = 1 if known is None else known.version + (2 if _is_in_force(known) else 1)
-        return sign(FactKind.OBJECT, name, bytes([self.kind]) + self.name, version=version)
+        return sign(FactKind.OBJECT, name, RestrictionFact(self.kind, self.name, until_s), version=version)
 
     def lifts(self, store: RecordStore, sign: Callable[..., Fact]) -> list[Fact]:
         """Signs the records that lift the restrictions which this member knows, without storing them."""
-        in_force = filter(_is_in_force, self.records(store))
-        return [sign(each.kind, each.name, each.content, version=each.version + 1) for each in in_force]
-
-    def _prefix(self) -> bytes:
-        digest = hashlib.sha256(bytes([self.kind]) + self.name).hexdigest()[:32]  # The name alone may fill a record's.
-        return RESTRICTION + f"{digest}/{self.detail}".encode()
+        return [sign(each.kind, each.name, each.content, version=each.version + 1) for each in self.in_force(store)]
 
 
 def restricted_name(record: Fact, kind: FactKind) -> bytes:
     """If `record` restricts a record of this kind, or lifts that, returns that record's name. Otherwise returns b""."""
-    return record.content[1:] if is_restriction(record) and record.content[:1] == bytes([kind]) else b""
+    restriction = content_of(record, RestrictionFact) if is_restriction(record) else None
+    return restriction.name if restriction is not None and restriction.kind is kind else b""
+
+
+@lru_cache(PREFIXES_CACHED)
+def _prefix(permission: Permission) -> bytes:
+    """Returns the common start of the names of a permission's records."""
+    # A digest, because the restricted record's name may have the maximum length already.
+    digest = hashlib.sha256(bytes([permission.kind]) + permission.name).hexdigest()[:32]
+    return RESTRICTION + f"{digest}/{permission.detail}".encode()
 
 
 def _is_in_force(record: Fact) -> bool:

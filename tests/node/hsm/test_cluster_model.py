@@ -65,6 +65,7 @@ from tests.support.node.hsm.model_items import (
     Key,
     KmipActiveState,
     KmipExport,
+    KmipLifetime,
     KmipObject,
     KmipPermission,
     Share,
@@ -81,6 +82,7 @@ STEPS = 120
 REAL_STEPS = STEPS if FULL else 40
 LIVING_MAX = 4
 CLOCK_ERROR_S = 7_200
+YEAR_S = 365 * 86_400
 
 
 @dataclass
@@ -172,7 +174,7 @@ class Model:
             self.acknowledge(key)
 
     async def create_object(self, node=None, kind=None) -> None:
-        kind = kind or self.random.choice([KmipObject, KmipExport, KmipActiveState])
+        kind = kind or self.random.choice([KmipObject, KmipExport, KmipActiveState, KmipLifetime])
         dates = [] if kind is KmipObject else [attribute("Activation Date", date(0, 0))]
         label, node = self.random.randbytes(8).hex(), node or self.serving()
         if node is None:
@@ -235,7 +237,7 @@ class Model:
             self.acknowledge_revocation(item, node.sharing.azs())
         else:
             self.counts["revocations that failed"] += 1
-        if not isinstance(item, KmipExport):  # Modify Attribute has no effect without a second AZ.
+        if not isinstance(item, KmipExport | KmipLifetime):  # Modify Attribute has no effect without a second AZ.
             assert not (was_there and await item.is_served(node)), "it takes effect wherever it arrives"
         self.keep(self.items)
 
@@ -332,8 +334,17 @@ class Model:
         user, place = self.pick_item(lambda item: isinstance(item, CryptoUser)), self.pick(self.cluster.running)
         if user and place is not None:
             with suppress(HsmRefusal):
-                async with self.officer.link(self.cluster.members[place]) as link:
-                    await link.ask(SetCryptoUser(user.name, PASSWORD, is_new=False), Spread)
+                await self._reset(self.cluster.running[place], user, PASSWORD)
+
+    async def _reset(self, node: HsmNode, user: CryptoUser, password: str) -> None:
+        await self._command_at(node, SetCryptoUser(user.name, password, is_new=False))
+        user.reset_at.add(node.config.node)
+
+    async def _command_at(self, node: HsmNode, request: HsmRequest) -> None:
+        """Runs a command as an officer who reaches only this member."""
+        [member] = (member for member in self.cluster.members if member.node == node.config.node)
+        async with self.officer.link(member) as link:
+            await link.ask(request, Spread)
 
     async def revoke_as_officer(self, kinds=(Key, ApplicationKey)) -> None:
         item = self.pick_item(lambda item: isinstance(item, kinds) and item.state is not State.REVOKED)
@@ -538,6 +549,55 @@ class Model:
         await self._revoke(a, self.items[-1])
         await self.heal()
 
+    async def update_after_missed_deactivation_date(self) -> None:
+        a, _, c = await self._three_azs()
+        await self.create_object(a, KmipLifetime)
+        item = self.items[-1]
+        for node, time_s in ((a, 2**40), (c, 2**41)):
+            assert await item.set_date(node, time_s)
+        assert item.object_at(a).number("Deactivation Date") == 2**41, "a date can be postponed"
+        await self._join(a.config.az)
+        await self._until_settled()
+        await self._isolate(c, self.living[max(self.living)])
+        await self._revoke(a, item)
+        for time_s in (2**42, 2**43):
+            assert await item.set_date(c, time_s)
+        await self.heal()
+
+    async def activate_with_fast_clock(self) -> None:
+        a, b, _ = await self._three_azs()
+        self.cluster.clock_errors_s[a.config.node] = CLOCK_ERROR_S
+        item = KmipActiveState((await call(a, *create())).payload[-1].value)
+        await call(a, Operation.ACTIVATE, [named(item.uid)])
+        await call(b, Operation.ADD_ATTRIBUTE, [named(item.uid), attribute("x-note", text(0, "note"))])
+        self.acknowledge(item)
+        await self.heal()
+
+    async def reset_after_missed_reset(self) -> None:
+        a, _, c = await self._three_azs()
+        await self.create_user()
+        self.cluster.clock_errors_s[c.config.node] = CLOCK_ERROR_S
+        await self._isolate(c)
+        await self._reset(c, user := self.items[-1], "a password that leaks")
+        await self._reset(a, user, PASSWORD)
+        await self.reconnect()
+        await self._until_settled()
+        assert not await user.logs_in(a, "a password that leaks"), "a replaced password works"
+        await self.heal()
+
+    async def reset_after_missed_deletion(self) -> None:
+        a, _, c = await self._three_azs()
+        await self.create_user()
+        user = self.items[-1]
+        user.is_ended_by_deletion = True
+        await self._isolate(c)
+        await self._command_at(a, user.officers_revocation())
+        self.acknowledge_revocation(user, a.sharing.azs())
+        self.cluster.clock_errors_s[c.config.node] = 2 * YEAR_S
+        await self._reset(c, user, PASSWORD)
+        self.cluster.clock_errors_s.clear()
+        await self.heal()
+
     async def rotate_with_fast_clock(self) -> None:
         a, _, c = await self._three_azs()
         self.cluster.clock_errors_s[OFFICER] = CLOCK_ERROR_S
@@ -617,6 +677,9 @@ class Model:
         for item in self.items:
             if item.state is State.REVOKING:
                 item.state = State.REVOKED if item.is_revoked_at(next(iter(self.living.values()))) else State.LIVE
+            if isinstance(item, CryptoUser) and item.state is State.LIVE and len(item.reset_at) > 1:
+                item.reset_at.clear()
+                await self._reset(self.serving(), item, PASSWORD)
             for node in self.living.values():
                 assert await item.is_served(node) is (item.state is State.LIVE), f"wrongly served or refused: {item}"
         for node in self.living.values():
@@ -648,6 +711,10 @@ SCENARIOS = [
     Model.update_after_missed_restriction,
     Model.unshare_after_missed_share,
     Model.revoke_with_fast_clock,
+    Model.update_after_missed_deactivation_date,
+    Model.activate_with_fast_clock,
+    Model.reset_after_missed_reset,
+    Model.reset_after_missed_deletion,
     Model.rotate_with_fast_clock,
     Model.remove_the_only_holders,
     Model.search_at_a_cut_off_member,
@@ -658,7 +725,7 @@ WEIGHTS = {
     Model.cut: 3, Model.partition: 3, Model.reconnect: 3, Model.stop: 2, Model.start: 3, Model.lose: 2,
     Model.join: 4, Model.remove: 3, Model.remove_lost: 1, Model.back_up: 3, Model.restore: 2, Model.heal: 2,
     Model.rotate: 3, Model.resume_rotation: 1, Model.use_retired_ca: 2, Model.lose_rotation: 1,
-    Model.delay_rotation: 1, Model.update_object: 4, Model.set_clocks: 3, **dict.fromkeys(SCENARIOS, 0.4),
+    Model.delay_rotation: 1, Model.update_object: 4, Model.set_clocks: 3, **dict.fromkeys(SCENARIOS, 0.25),
 }  # fmt: skip
 
 

@@ -22,7 +22,7 @@ from keycluster.cluster.wire.hsm_applications import (
 )
 from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
-from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RelayAccessRecords, RevokeCertificate, SetPassword
 from keycluster.cluster.wire.pkcs11 import CKA
@@ -31,7 +31,7 @@ from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, ResultReason, RevocationReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure, text
 from keycluster.node.hsm.officer import Outcome
-from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.users import FAILURES_MAX
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
@@ -523,7 +523,16 @@ async def test_a_reset_at_a_member_that_missed_an_earlier_reset_revokes_the_sess
         web = await logged_in(cluster, "web", 0)
         await cluster.as_officer(SetCryptoUser("web", "a new password", is_new=False), 2)
         await heal(cluster.hsm)
-        assert await code_of(new_key(web)) in (HsmCode.SESSION_REVOKED, HsmCode.WRONG_PASSWORD)
+        assert await code_of(new_key(web)) in (HsmCode.SESSION_REVOKED, HsmCode.USER_LOCKED)
+
+
+@pytest.mark.virtual_time
+async def test_blocking_a_kmip_client_revokes_a_certificate_that_a_fast_clock_issued_offline(tmp_path):
+    async with hsm_cluster(tmp_path) as hsm:
+        hsm.clock_errors_s[OFFICER] = 7_200
+        certificate = ClientCertificate.read(hsm.new_client("kmip/nas").certificate)
+        await hsm.officer.update(DeleteUser("kmip/nas"))
+        assert all(is_revoked(certificate, node.sharing.store.get) for node in hsm.running.values())
 
 
 @pytest.mark.virtual_time

@@ -16,7 +16,7 @@ from keycluster.node.hsm.kmip.attributes import STRICTER
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects, VersionStep
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, Tag
 from keycluster.node.hsm.kmip.spec import State as KmipState
-from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, structure, text
+from keycluster.node.hsm.kmip.ttlv import boolean, date, enumeration, structure, text
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, ClientCertificate
 from keycluster.node.hsm.state.restriction_records import Permission
@@ -172,6 +172,20 @@ class KmipActiveState(KmipPermission):
         return await kmip_revoke(node, self.uid, reasons[int(self.uid[0], 16) % 2])
 
 
+class KmipLifetime(KmipActiveState):
+    """Encryption, which a Deactivation Date in the past ends."""
+
+    def is_revoked_at(self, node):
+        return self.is_at(node) and self.object_at(node).number("Deactivation Date") == 1
+
+    async def revoke(self, node):
+        return await self.set_date(node, 1)
+
+    async def set_date(self, node: HsmNode, time_s: int) -> bool:
+        fields = [named(self.uid), attribute("Deactivation Date", date(0, time_s))]
+        return (await call(node, Operation.MODIFY_ATTRIBUTE, fields)).refusal is None
+
+
 async def kmip_revoke(node: HsmNode, uid: str, reason: RevocationReason) -> bool:
     fields = [named(uid), structure(Tag.REVOCATION_REASON, enumeration(Tag.REVOCATION_REASON_CODE, reason))]
     return (await call(node, Operation.REVOKE, fields)).refusal is None
@@ -251,6 +265,8 @@ class CryptoUser(Item):
 
     certificate: ClientCertificate
     is_ended_by_deletion: bool
+    reset_at: set[str] = field(default_factory=set)
+    """The members that have reset its password. Two may have done so concurrently, which locks the user."""
 
     @property
     def name(self) -> str:
@@ -266,8 +282,11 @@ class CryptoUser(Item):
         return node.sharing.store.get(FactKind.REVOCATION, SERIAL_PREFIX + self.certificate.serial.encode()) is not None
 
     async def is_served(self, node):
+        return await self.logs_in(node, PASSWORD)
+
+    async def logs_in(self, node: HsmNode, password: str) -> bool:
         client = replace(session_of(self.certificate), role=HsmRole.APPLICATION)
-        return await succeeds(node, client, LogInCryptoUser(self.name, PASSWORD))
+        return await succeeds(node, client, LogInCryptoUser(self.name, password))
 
     def officers_revocation(self):
         return DeleteCryptoUser(self.name) if self.is_ended_by_deletion else RevokeCertificate(self.certificate.serial)

@@ -1,0 +1,49 @@
+"""Reads a user's record together with the restrictions that override it (design.md, rule H1).
+
+The version of a user's record follows its member's clock, so it must not decide who can log in. A deletion therefore
+has a restriction record. So has each reset by the officer, which also lifts the resets that it has seen.
+"""
+
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind, UserFact
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.state.record_store import RecordStore
+from keycluster.node.hsm.state.restriction_records import Permission
+
+NO_EPOCH: Final = 0
+"""The epoch of a user whose resets conflict. No session has it."""
+
+U = TypeVar("U", bound=UserFact)
+
+
+def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None:
+    """Returns a service user (`UserFact`) or a crypto user (`CryptoUserFact`), even a deleted one."""
+    record = store.get(FactKind.CRYPTO_USER if record_type is CryptoUserFact else FactKind.USER, name.encode())
+    if record is None:
+        return None
+    user = content_of(record, record_type)
+    if account_permission(name, user).is_restricted(store):  # Rule H1.
+        return replace(user, is_deleted=True)
+    # Rule H1: resets that haven't seen each other revoke each other's passwords. If the higher version won:
+    #   1. The officer sets a password at C, which is cut off and has a fast clock.
+    #   2. That password leaks, and the officer replaces it at A and B.
+    #   3. C returns, and the leaked password works at all members.
+    if len(password_permission(name, user).in_force(store)) > 1:
+        return replace(user, is_locked=True, epoch=NO_EPOCH)
+    return user
+
+
+def account_permission(name: str, user: UserFact) -> Permission:
+    """Returns the permission that deleting the user restricts."""
+    if isinstance(user, CryptoUserFact):
+        return Permission(FactKind.CRYPTO_USER, name.encode(), user.generation)
+    return Permission(FactKind.USER, name.encode())
+
+
+def password_permission(name: str, user: UserFact) -> Permission:
+    """Returns the permission that a reset restricts: logging in with any other password."""
+    account = account_permission(name, user)
+    return Permission(account.kind, account.name, f"password{account.detail}")
