@@ -38,7 +38,7 @@ UNCONFIRMED_TEXT: Final = (
 
 def remove(options: argparse.Namespace, output: Output) -> int:
     """Removes a member from the HSM cluster. Returns exit status 1 if a member hasn't acknowledged that."""
-    forget = getattr(options, "forget", False)
+    forget, lacking = getattr(options, "forget", False), list[str]()
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
@@ -48,7 +48,9 @@ def remove(options: argparse.Namespace, output: Output) -> int:
                 hint="leave out --forget until `keycluster hsm rotate` has completed",
             )
         keeps_keys = getattr(options, "keep_keys", False)
-        spread = await officer.remove(NodeId(options.node), force=force, keeps_keys=keeps_keys, progress=progress)
+        spread = await officer.remove(
+            NodeId(options.node), force=force, keeps_keys=keeps_keys, progress=progress, report=report
+        )
         if forget:
             officer.unconfirmed.pop(NodeId(options.node), None)
         return spread
@@ -57,13 +59,18 @@ def remove(options: argparse.Namespace, output: Output) -> int:
         if not output.json:
             print(printable(text), file=sys.stderr, flush=True)
 
+    def report(text: str) -> None:
+        lacking.append(text)
+        progress(text)
+
     spread = OfficerSession(options).run(act, settles=False)  # The member may be the only one with a rotation's CA.
     lines = [f"{options.node} is removed from the cluster", REGIONS_TEXT, REMOVED_DISK_TEXT]
     if options.node in spread.missing:
         lines.insert(1, "it didn't respond, so the cluster lacks anything that only it had")
         if not forget:
             lines.insert(2, UNCONFIRMED_TEXT)
-    return report_change(output, {"Node": options.node}, lines, spread.missing)
+    value = {"Node": options.node} | ({"Lacking": lacking} if lacking else {})
+    return report_change(output, value, lines, spread.missing)
 
 
 def zeroise(options: argparse.Namespace, output: Output) -> int:

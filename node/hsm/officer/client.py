@@ -345,6 +345,7 @@ class Officer:
         keeps_keys: bool = False,
         patience_s: float = PATIENCE_S,
         progress: Callable[[str], None] = lambda _: None,
+        report: Callable[[str], None] = lambda _: None,
     ) -> Spread:
         """Removes a member permanently. If it responds, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
 
@@ -353,7 +354,8 @@ class Officer:
         quorum.
 
         Without `force`, or with `suspends_if_silent`, a member that doesn't respond is suspended. A repetition erases
-        it if all its keys have another copy, or if `keeps_keys` has the others fetch them first.
+        it if all its keys have another copy, or if `keeps_keys` has the others fetch them first. `report` gets a line
+        for each key and update that the others lack.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -361,7 +363,7 @@ class Officer:
             if (record := self.member_records.get(node)) is None:
                 return await self._remove_unlisted(node, silent, force=force)
             if is_suspension(record) and not distrusts:
-                return await self._end_suspension(record, silent, force=force, keeps_keys=keeps_keys, progress=progress)
+                return await self._end_suspension(record, silent, force=force, keeps_keys=keeps_keys, report=report)
             return await self._repeat_removal(_member_in(record), record, silent, distrusts=distrusts)
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
@@ -396,7 +398,7 @@ class Officer:
         *,
         force: bool,
         keeps_keys: bool,
-        progress: Callable[[str], None],
+        report: Callable[[str], None],
     ) -> Spread:
         """Has a suspended member erase its keys. Without `force`, every responding member must have them."""
         member = _member_in(record)
@@ -407,9 +409,7 @@ class Officer:
                 await self.check_unconfirmed()  # It may have erased its keys by itself.
                 return spread
             survivors = [each for each in self.members if each.node not in silent]
-            if obstacle := await compare_suspended(
-                self.link, member, survivors, keeps_keys=keeps_keys, report=progress
-            ):
+            if obstacle := await compare_suspended(self.link, member, survivors, keeps_keys=keeps_keys, report=report):
                 raise OfficerFailed(f"{member.node} is suspended, and nothing was erased: {obstacle}")
         return await self._send_removal(member, self._removal(member), silent)
 

@@ -50,7 +50,7 @@ async def test_only_copies_are_listed_and_can_be_kept(tmp_path, is_rotated):
         assert list((await officer.check_unconfirmed()).received) == ["hsm-a", "hsm-b"]
         lines = []
         with pytest.raises(OfficerFailed, match=r"keys that hsm-c lacks \(keys: 1\)"):
-            await officer.remove("hsm-a", progress=lines.append)
+            await officer.remove("hsm-a", report=lines.append)
         assert lines == [f"hsm-c lacks key {EARLIER.hex()}", "hsm-c lacks the revocation of serial/1f"]
         await officer.remove("hsm-a", keeps_keys=True)
         await officer.remove("hsm-b")
