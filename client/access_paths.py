@@ -1,32 +1,25 @@
-"""Follows role trust backwards from the principals that have a permission, to all who can obtain it.
+"""Reads role trust from the region, and finds the paths by which principals can obtain a permission."""
 
-Another account's policies are hidden. So each of its entries counts as a role that anybody may assume whose identity
-policy allows that for some role outside this account.
-"""
-
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, Self
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, Self
 
 from msgspec.structs import replace
 
 from keycluster.client.key_client import KeyClient
+from keycluster.client.live_sessions import LiveSessions
+from keycluster.client.role_chains import Entry, FirstStep, RoleChains
 from keycluster.cluster.wire.access import (
-    ALLOWED,
     ASSUME_ROLE,
     CONDITIONAL,
     DENIED,
     ROLES_PER_REQUEST_MAX,
-    AccessCondition,
     AccessDecision,
     PrincipalAccess,
 )
 from keycluster.cluster.wire.errors import AccessDeniedException, UnknownOperationException
 from keycluster.cluster.wire.shape import Shape
 
-OUTSIDE: Final = frozenset({"account", "external", "anyone", "provider", "service principal"})
-"""The types of principal that don't belong to the account."""
-_FOREIGN_TRUST: Final = AccessCondition(effect="Allow", text="a role of that account trusts it, directly or in a chain")
 _UNCHECKED: Final = "who can assume roles or change identities"
 
 
@@ -43,7 +36,7 @@ class AccessPath(Shape, frozen=True, kw_only=True):
 
     principal: str
     type: str
-    """The kind of principal, such as `user`, `role`, `account`, `provider` or `service principal`."""
+    """The kind of principal, such as `user`, `role`, `account`, `provider`, `token` or `service principal`."""
     actions: tuple[str, ...]
     access: str
     """`allowed` if all of its decisions are, otherwise `conditional`."""
@@ -54,10 +47,10 @@ class AccessPath(Shape, frozen=True, kw_only=True):
     other_roles: tuple[str, ...] = ()
     """Further roles that the principal can assume, and that lead to the same actions."""
 
-
-class _Node(NamedTuple):
-    principal: str
-    type: str
+    @property
+    def is_public(self) -> bool:
+        """Whether every account can take this path, and not only an organisation or named identities."""
+        return self.type == "anyone" and not (self.steps[0].decision if self.steps else self.decision).is_limited
 
 
 class RoleGraph:
@@ -68,10 +61,7 @@ class RoleGraph:
         """All pages of GetIdentityAccess."""
         self.left_out: tuple[str, ...] = ()
         """Says why the graph is empty, if it couldn't be read."""
-        self._trusted: dict[str, list[tuple[_Node, AccessDecision]]] = {}
-        """The principals that can assume each role, by the role's name."""
-        self._leaving: list[tuple[_Node, AccessDecision]] = []
-        """The principals that may assume roles of other accounts."""
+        self._chains = RoleChains()
 
     @classmethod
     async def load(
@@ -93,72 +83,59 @@ class RoleGraph:
             progress(found := len(self.identity_access))
         for row in self.identity_access:
             for one in (one for one in row.access if ASSUME_ROLE in one.actions):
-                conditions = (*one.decision.conditions, _FOREIGN_TRUST)
-                decision = replace(one.decision, access=CONDITIONAL, conditions=conditions)
-                self._leaving.append((_Node(row.principal, row.type), decision))
+                self._chains.add_leaving(Entry(row.principal, row.type), one.decision)
         holders = (
             row for row in (*rows, *self.identity_access) if any(one.decision.access != DENIED for one in row.access)
         )
-        pending = {_role_name(_Node(row.principal, row.type)) for row in holders}
-        while names := sorted(pending - self._trusted.keys() - {""})[:ROLES_PER_REQUEST_MAX]:
-            self._trusted |= {name: [] for name in names}
+        pending, read = {Entry(row.principal, row.type).role_name for row in holders}, {""}
+        while names := sorted(pending - read)[:ROLES_PER_REQUEST_MAX]:
+            read.update(names)
             async for page in client.paginate(client.get_role_access, role_names=names):
                 for trust in page.trusts:
-                    node = _Node(trust.principal, trust.type)
-                    pending.add(_role_name(node))
+                    caller = Entry(trust.principal, trust.type)
+                    pending.add(caller.role_name)
                     for role in trust.roles:
-                        self._trusted.setdefault(role.rpartition("/")[2], []).append((node, trust.decision))
+                        self._chains.add_trust(role, caller, trust.decision)
                 progress(found := found + len(page.trusts))
 
-    def paths_to(self, rows: Iterable[PrincipalAccess]) -> Iterator[AccessPath]:
-        """Yields a path for each principal that can assume one of `rows`, and for each distinct set of actions."""
-        targets: defaultdict[tuple[tuple[str, ...], str], dict[_Node, AccessDecision]] = defaultdict(dict)
+    def paths_to(self, rows: Iterable[PrincipalAccess], sessions: LiveSessions | None = None) -> Iterator[AccessPath]:
+        """Yields a path for each principal that can assume one of `rows`, and for each distinct set of actions.
+
+        With `sessions`, a principal that has no such path gets one if it still holds a session on the way.
+        """
+        targets: defaultdict[tuple[tuple[str, ...], str], dict[Entry, AccessDecision]] = defaultdict(dict)
         for row in rows:
             for one in (one for one in row.access if one.decision.access != DENIED):
-                targets[one.actions, one.decision.access][_Node(row.principal, row.type)] = one.decision
+                entry = Entry(row.principal, row.type, one.decision.is_limited)
+                targets[one.actions, one.decision.access][entry] = one.decision
         for (actions, _), decisions in targets.items():
-            yield from self._paths(actions, decisions)
+            yield from self._paths(actions, decisions, sessions)
 
-    def _paths(self, actions: tuple[str, ...], targets: dict[_Node, AccessDecision]) -> Iterator[AccessPath]:
-        """A breadth-first search, first along unconditional trust and then along all."""
-        reached: dict[_Node, tuple[tuple[Step, ...], AccessDecision]] = {
-            node: ((), decision) for node, decision in targets.items()
-        }
-        first_roles: defaultdict[_Node, dict[str, None]] = defaultdict(dict)
-        for levels in ((ALLOWED,), (ALLOWED, CONDITIONAL)):
-            queue = deque(reached)
-            while queue:
-                role = queue.popleft()
-                steps, final = reached[role]
-                for node, decision in self._assuming(role):
-                    first_roles[node][role.principal] = None
-                    if node not in reached and decision.access in levels:
-                        reached[node] = (Step(role=role.principal, decision=decision), *steps), final
-                        queue.append(node)
-        for node, (steps, final) in reached.items():
-            if steps:
-                is_sure = all(one.access == ALLOWED for one in (final, *(step.decision for step in steps)))
-                yield AccessPath(
-                    principal=node.principal,
-                    type=node.type,
-                    actions=actions,
-                    access=ALLOWED if is_sure else CONDITIONAL,
-                    steps=steps,
-                    decision=final,
-                    other_roles=tuple(arn for arn in first_roles[node] if arn not in (steps[0].role, node.principal)),
-                )
-
-    def _assuming(self, node: _Node) -> Sequence[tuple[_Node, AccessDecision]]:
-        if node.type in OUTSIDE:
-            return () if node.type == "provider" or ":user/" in node.principal else self._leaving
-        return self._trusted.get(_role_name(node), ())
-
-
-def _role_name(node: _Node) -> str:
-    """Returns "" unless the principal is a role or session of the account."""
-    if node.type == "session":
-        return node.principal.split("/")[1]
-    return node.principal.rpartition("/")[2] if node.type in ("role", "service") else ""
+    def _paths(
+        self, actions: tuple[str, ...], targets: dict[Entry, AccessDecision], sessions: LiveSessions | None
+    ) -> Iterator[AccessPath]:
+        first_steps = self._chains.leading_to(targets)
+        first_roles: defaultdict[Entry, dict[str, None]] = defaultdict(dict)
+        for role in (*targets, *first_steps):
+            for caller in self._chains.callers(role):
+                first_roles[caller][role.principal] = None
+            for holder, decision in sessions.holders(role).items() if sessions else ():
+                if holder not in targets:
+                    first_steps.setdefault(holder, FirstStep(role, decision, is_certain=False))
+        chains = {entry: (tuple[Step, ...](), decision) for entry, decision in targets.items()}
+        for entry, (role, decision, is_certain) in first_steps.items():
+            later, final = chains[role]
+            steps = Step(role=role.principal, decision=decision), *later
+            chains[entry] = steps, final
+            yield AccessPath(
+                principal=entry.principal,
+                type=entry.type,
+                actions=actions,
+                access=final.access if is_certain else CONDITIONAL,
+                steps=steps,
+                decision=final,
+                other_roles=tuple(arn for arn in first_roles[entry] if arn not in (role.principal, entry.principal)),
+            )
 
 
 def account_of(arn: str) -> str:

@@ -10,20 +10,25 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from keycluster.client.access_paths import OUTSIDE, AccessPath, RoleGraph, account_of, extend
+from keycluster.client.access_paths import AccessPath, RoleGraph, account_of, extend
 from keycluster.client.key_client import KeyClient
+from keycluster.client.live_sessions import LiveSessions
+from keycluster.client.principal_names import Selection, resolve_principal
+from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.shape import Shape
 
-NOT_COVERED: Final = (
-    "sessions that began under an earlier trust policy, whoever another account lets assume its roles, the users in a "
-    "service's own account, operators, and changes to a key's tags or aliases that would meet a condition"
-)
-"""The ways to a key that no report can list."""
+LIMITED_TEXT: Final = "The organisation or identities that a condition names"
 _RANKS: Final = {DENIED: 0, CONDITIONAL: 1, ALLOWED: 2}
-_ESCALATING: Final = ("kms:PutKeyPolicy", "kms:CreateGrant", "kms:ReplicateKey")
+_ESCALATING: Final = (
+    "kms:PutKeyPolicy", "kms:CreateGrant", "kms:ReplicateKey",
+    "kms:TagResource", "kms:UntagResource", "kms:CreateAlias", "kms:UpdateAlias", "kms:DeleteAlias",
+)  # fmt: skip
+"""The actions that can widen access to a key. Tags and aliases count, because conditions can test them."""
+_BY_REENCRYPTING: Final = {"kms:Decrypt": "kms:ReEncryptFrom", "kms:Encrypt": "kms:ReEncryptTo"}
+"""The action that achieves the same as each of these, for a caller that can use any other key."""
 _ACTIONS_NAMED_MAX: Final = 4
 
 Progress = Callable[[int], None]
@@ -41,6 +46,9 @@ class KeyAccessReport(Shape, frozen=True, kw_only=True):
     """Permissions with which a principal may be able to give itself access."""
     left_out: tuple[str, ...]
     not_covered: str
+    """The ways to this key that the region can't list."""
+    selected: tuple[str, ...] = ()
+    """Each way in which the name in `principal_filter` was understood."""
 
 
 class PolicyPreview(access.PreviewKeyPolicyResponse, frozen=True, kw_only=True):
@@ -66,48 +74,79 @@ async def key_access(
     include_denied: bool = False,
     progress: Progress = lambda _: None,
 ) -> KeyAccessReport:
-    """Finds who can use a key, directly or by assuming roles, and who could give themselves access."""
+    """Finds who can use a key, directly or by assuming roles, and who could give themselves access.
+
+    Raises ValidationException if `principal_filter` names no known principal.
+    """
     principals: list[PrincipalAccess] = []
-    needed = action_names and tuple(dict.fromkeys((*action_names, *_ESCALATING)))
-    # The filter applies last, because a selected principal's path may lead through any role.
+    needed = action_names and tuple(dict.fromkeys((*action_names, *_ESCALATING, *_BY_REENCRYPTING.values())))
+    # The filter applies last, because a selected principal's path may lead through any role. It needs the
+    # principals without access too, to tell them from a mistyped name.
+    lists_all = include_denied or bool(principal_filter)
     async for page in client.paginate(
-        client.get_key_access, key_id=key_id, action_names=needed or None, include_denied=include_denied
+        client.get_key_access, key_id=key_id, action_names=needed or None, include_denied=lists_all
     ):
         extend(principals, page.principals)
         progress(len(principals))
     graph = await RoleGraph.load(client, principals, progress=lambda count: progress(len(principals) + count))
-    actions, is_selected = (
+    sessions, actions = (
+        await LiveSessions.load(client, page.key_arn),
         tuple(dict.fromkeys(action_names or page.actions)),
-        selector(principal_filter or "", own_account=account_of(page.key_arn)),
     )
     is_multi_region = ":key/mrk-" in page.key_arn
     escalating = {action for action in _ESCALATING if is_multi_region or action != "kms:ReplicateKey"}
-    direct = _only(principals, lambda action: action in actions)
-    empowered = [*_only(principals, escalating.__contains__), *_only(graph.identity_access, ASSUME_ROLE.__ne__)]
-    escalations = [*_direct_paths(empowered), *graph.paths_to(empowered)]
+    direct = _only(principals, actions.__contains__, include_denied=include_denied)
+    empowered = [
+        each for row in principals for each in _only([row], (escalating | _reencryptions(row, actions)).__contains__)
+    ]
+    empowered += _only(graph.identity_access, ASSUME_ROLE.__ne__)
+    paths = list(graph.paths_to(direct, sessions))
+    escalations = [*_direct_paths(empowered), *graph.paths_to(empowered, sessions)]
+    entries = list(
+        dict.fromkeys([row.principal for row in principals] + [path.principal for path in paths + escalations])
+    )
+    selection = Selection(set(entries))
+    if principal_filter:
+        trusts = (path.steps[0].decision for path in paths + escalations if path.type == "provider")
+        conditions = [condition.text for decision in trusts for condition in decision.conditions]
+        selection = await resolve_principal(client, principal_filter, entries, sessions, trust_conditions=conditions)
+    types = {path.type for path in (*_direct_paths(direct), *paths, *escalations)}
     return KeyAccessReport(
         key_arn=page.key_arn,
         actions=actions,
-        principals=tuple(row for row in direct if is_selected(row.principal)),
-        paths=tuple(path for path in graph.paths_to(direct) if is_selected(path.principal)),
-        escalations=tuple(path for path in escalations if is_selected(path.principal)),
-        left_out=graph.left_out + (await _related_keys(client, page.key_arn) if is_multi_region else ()),
-        not_covered=NOT_COVERED,
+        principals=tuple(row for row in direct if row.principal in selection.entries),
+        paths=tuple(path for path in paths if path.principal in selection.entries),
+        escalations=tuple(path for path in escalations if path.principal in selection.entries),
+        left_out=(
+            *graph.left_out,
+            *(sessions.left_out if types & {"role", "session", "service"} else ()),
+            *selection.left_out,
+            *(await _related_keys(client, page.key_arn) if is_multi_region else ()),
+        ),
+        not_covered=_not_covered(types),
+        selected=tuple(selection.meanings),
     )
 
 
-def selector(text: str, *, own_account: str) -> Callable[[str], bool]:
-    """Returns a test for the entries whose ARN contains `text`, and for those that may stand for such a principal."""
-    text = text.lower()
-    role = text.partition("assumed-role/")[2].partition("/")[0]
-    sessions = f":assumed-role/{text.rpartition('/')[2]}/" if "role/" in text and not role else text
+def _reencryptions(row: PrincipalAccess, actions: Sequence[str]) -> set[str]:
+    """Returns the ReEncrypt actions that would give a principal more of `actions` than it has anyway."""
+    decisions = {action: one.decision for one in row.access for action in one.actions}
+    allowed = {action for action, decision in decisions.items() if decision.access == ALLOWED}
+    return {
+        other
+        for action, other in _BY_REENCRYPTING.items()
+        if action in actions and action not in allowed and decisions.get(action) != decisions.get(other)
+    }
 
-    def is_selected(entry: str) -> bool:
-        is_its_account = entry.endswith(":root") and account_of(entry) in text and account_of(entry) != own_account
-        is_its_role = ":role/" in entry and entry.lower().endswith(f"/{role}")
-        return text in entry.lower() or sessions in entry.lower() or entry == "*" or is_its_account or is_its_role
 
-    return is_selected
+def _not_covered(types: set[str]) -> str:
+    """Names the ways that can't be listed, given the types of principal that have access."""
+    ways = {
+        "whoever another account with access lets assume its roles": types & {"account", "external", "anyone"},
+        "the users in a service's own account": types & {"service", "service principal"},
+        "operators, who can create an access key for any account": True,
+    }
+    return "; ".join(text for text, applies in ways.items() if applies)
 
 
 async def _related_keys(client: KeyClient, key_arn: str) -> tuple[str, ...]:
@@ -120,12 +159,16 @@ async def _related_keys(client: KeyClient, key_arn: str) -> tuple[str, ...]:
     return (f"the related keys in {where}, which have their own policies and decrypt the same data",) if where else ()
 
 
-def _only(rows: Iterable[PrincipalAccess], is_kept: Callable[[str], bool]) -> list[PrincipalAccess]:
+def _only(
+    rows: Iterable[PrincipalAccess], is_kept: Callable[[str], bool], *, include_denied: bool = False
+) -> list[PrincipalAccess]:
     """Returns the rows with only some actions, and without those that have none of them."""
     kept = []
     for row in rows:
         entries = (replace(one, actions=tuple(filter(is_kept, one.actions))) for one in row.access)
-        if remaining := tuple(one for one in entries if one.actions):
+        if remaining := tuple(
+            one for one in entries if one.actions and (include_denied or one.decision.access != DENIED)
+        ):
             kept.append(replace(row, access=remaining))
     return kept
 
@@ -185,7 +228,7 @@ def policy_risks(preview: PolicyPreview) -> list[str]:
 def current_exposures(report: KeyAccessReport) -> list[str]:
     """Returns a sentence for each way in which the key is public."""
     paths = [*_direct_paths(report.principals), *report.paths]
-    return _exposures([path for path in paths if path.type == "anyone"], "can")
+    return _exposures([path for path in paths if path.is_public], "can")
 
 
 def _exposures(paths: Iterable[AccessPath], verb: str) -> list[str]:
@@ -193,7 +236,7 @@ def _exposures(paths: Iterable[AccessPath], verb: str) -> list[str]:
     actions: defaultdict[tuple[bool, str, str], dict[str, None]] = defaultdict(dict)
     for path in (path for path in paths if path.type in OUTSIDE):
         party = {
-            "anyone": "Public access: every account",
+            "anyone": "Public access: every account" if path.is_public else LIMITED_TEXT,
             "account": f"Account {account_of(path.principal)}",
             "external": f"{path.principal}, of account {account_of(path.principal)},",
             "provider": f"Holders of identity tokens from {path.principal.partition('/')[2]}",
@@ -203,7 +246,7 @@ def _exposures(paths: Iterable[AccessPath], verb: str) -> list[str]:
         decisions = (path.decision, *(step.decision for step in path.steps))
         if any(one.statement or one.grant_id for decision in decisions for one in decision.conditions):
             way += ", under conditions"
-        actions[path.type != "anyone", party, way] |= dict.fromkeys(path.actions)
+        actions[not path.is_public, party, way] |= dict.fromkeys(path.actions)
     return [f"{party} {verb} call {_listed(list(names))}{way}." for (_, party, way), names in sorted(actions.items())]
 
 

@@ -147,6 +147,8 @@ class AccessDecision(Shape, frozen=True, kw_only=True):
     conditions: tuple[AccessCondition, ...] = ()
     has_more_conditions: bool = False
     """Whether further statements or grants may have conditions that aren't listed."""
+    is_limited: bool = False
+    """For the entry `*`: whether the conditions admit only particular organisations, users or roles."""
 
 
 class ActionAccess(Shape, frozen=True, kw_only=True):
@@ -432,6 +434,8 @@ class RoleSession(Shape, frozen=True, kw_only=True):
     issuer and subject. Absent for sessions from release 0.2.0."""
     source_access_key_id: str | None = None
     """The long-term access key that the caller used, if it is a user of this account."""
+    earlier_callers: tuple[str, ...] = ()
+    """The ARNs of this account's other users and roles whose credentials led to the session."""
 
 
 class ListRoleSessionsResponse(Shape, frozen=True, kw_only=True):

@@ -18,9 +18,9 @@ KINDS: Final = {
 }
 """The kinds of finding, most urgent first, each with its title."""
 NOT_COVERED: Final = (
-    "the root's access keys, which only operators can list; sessions that "
-    "began under an earlier trust policy; whoever another account lets assume its roles; and access that a principal "
-    "could give itself through IAM, which `keycluster key access` lists"
+    "the root's access keys, which only operators can list; whoever another account lets assume its roles; and, unlike "
+    "in `keycluster key access`, sessions that began under an earlier trust policy, and access that a principal could "
+    "give itself"
 )
 CSV_COLUMNS: Final = ("kind", "subject", "key", "aliases", "detail")
 

@@ -38,6 +38,8 @@ class Permissions:
 
     possible: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     certain: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    public: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    """For `*`, the part of `possible` that conditions don't limit to an organisation or to named identities."""
 
     def add(self, other: "Permissions", *, is_certain: bool) -> None:
         for action, keys in other.possible.items():
@@ -157,16 +159,18 @@ class KeyPermissions:
         on_key = loaded._replace(context=lambda *at: values.get(at) or loaded.context(*at), grants=grants)
         analysis = PrincipalAnalysis(key.analysis, on_key, subject)
         actions = [action for action in key.actions if not (is_own and action.startswith(_READS))]
-        levels = [analysis.decision(action).access for action in actions]
+        decisions = [analysis.decision(action) for action in actions]
         request = subject.request("kms:Decrypt", "", self._parties.account, loaded.context)
         for test, written, holds, is_of_key in analysis.evaluated_tests():
             if not (is_of_key and isinstance(test, Resources)):  # That outcome is a part of the class.
                 holding = self._index.holding(test, written, request)
                 keys &= (holding if holds else ~holding) | (keys & -keys)
-        for action, level in zip(actions, levels, strict=True):
-            if level != DENIED:
+        for action, decision in zip(actions, decisions, strict=True):
+            if decision.access != DENIED:
                 found.possible[action] |= keys
-            if level == ALLOWED:
+                if party.type == "anyone" and not decision.is_limited:
+                    found.public[action] |= keys
+            if decision.access == ALLOWED:
                 found.certain[action] |= keys
         return keys
 

@@ -22,7 +22,7 @@ from keycluster.cluster.policies.condition_keys import ORGANISATION_ID, ORGANISA
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.policies.principals import EVERYBODY
 from keycluster.cluster.schema.iam.identities import PolicyRecord
-from keycluster.cluster.wire.access import ASSUME_ROLE, DENIED, AccessDecision, IdentityDetails
+from keycluster.cluster.wire.access import ASSUME_ROLE, AccessDecision, IdentityDetails
 from keycluster.review.snapshot import Snapshot
 
 
@@ -152,10 +152,10 @@ class Parties:
             decisions = ((each, analysis.decision(*self.by_identity[each])) for each in candidates)
             yield role, policy, {each: decision for each, decision in decisions if decision is not None}
 
-    def may_leave(self, party: Party) -> bool:
-        """Whether one of the account's principals may assume a role of another account."""
+    def leaving(self, party: Party) -> AccessDecision:
+        """Decides whether one of the account's principals may assume a role of another account."""
         analysis = PrincipalAnalysis(AnyIdentityAnalysis(self.partition, self.account, Work()), *party)
-        return analysis.decision(ASSUME_ROLE).access != DENIED
+        return analysis.decision(ASSUME_ROLE)
 
 
 def _kind_and_name(arn: str) -> tuple[str, str]:

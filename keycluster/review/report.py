@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Final
 
-from keycluster.client.access_paths import OUTSIDE
+from keycluster.client.access_reports import LIMITED_TEXT
+from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Policy
 from keycluster.cluster.policies.conditions import WrittenCondition
@@ -23,9 +24,9 @@ from keycluster.review.findings import (
     PrincipalKeys,
     Thresholds,
 )
-from keycluster.review.indirect import RoleChains
+from keycluster.review.indirect import IndirectPermissions
 from keycluster.review.key_sets import members
-from keycluster.review.permissions import KeyPermissions
+from keycluster.review.permissions import KeyPermissions, Permissions
 from keycluster.review.principals import Parties
 from keycluster.review.snapshot import Progress, Snapshot
 
@@ -45,13 +46,13 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
         on_keys.add(key)
     for number, (role, policy, decisions) in enumerate(parties.trusts()):
         progress(f"Analysed {number:,} trust policies")
-        trusts[role.unique_id] = decisions
+        trusts[role.arn] = decisions
         findings += _trust_findings(role, policy, decisions, parties)
     direct = {}
     for number, identity in enumerate(parties.by_identity):
         progress(f"Analysed {number:,} of {len(parties.by_identity):,} principals")
         direct[identity] = on_keys.of(identity)
-    chains, principals, outside = RoleChains(parties, trusts, direct), [], defaultdict(list)
+    chains, principals, outside = IndirectPermissions(parties, trusts, direct), [], defaultdict(list)
     arns = cache(partial(_arns, [key.arn for key in snapshot.keys]))
     for number, (identity, party) in enumerate(parties.by_identity.items()):
         progress(f"Followed the roles of {number:,} of {len(parties.by_identity):,} principals")
@@ -72,7 +73,8 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
         if count or party.type not in OUTSIDE:
             keys_of = partial(PrincipalKeys, principal=party.arn, type=party.type, roles=indirect.roles)
             principals.append(keys_of(count=count, groups=tuple(groups)))
-    findings += [*_sharing_findings(snapshot, outside), *_key_findings(snapshot, thresholds)]
+    public = direct.get("*", Permissions()).public, chains.of_strangers().possible
+    findings += [*_sharing_findings(snapshot, outside, public), *_key_findings(snapshot, thresholds)]
     findings += _credential_findings(snapshot, thresholds)
     findings += [Finding(kind="unreviewed-key", subject=key.key_arn, detail=_UNREADABLE) for key in snapshot.unreadable]
     aliases = [
@@ -109,9 +111,11 @@ def _trust_findings(
         is_linked = parties.by_identity[role.unique_id].type == "service"
         if party.type not in OUTSIDE or (party.type == "service principal" and is_linked):
             continue
-        who = {"anyone": "Every account", "provider": f"Tokens from {party.arn.partition('/')[2]}"}.get(party.type)
+        anyone = LIMITED_TEXT if decision.is_limited else "Every account"
+        who = {"anyone": anyone, "provider": f"Tokens from {party.arn.partition('/')[2]}"}.get(party.type)
         terms = "".join(f", {'if' if one.effect == 'Allow' else 'unless'} {one.text}" for one in tests)
-        is_open = party.type == "anyone" or (party.type == "provider" and _admits_every_token(policy, party.arn))
+        is_public = party.type == "anyone" and not decision.is_limited
+        is_open = is_public or (party.type == "provider" and _admits_every_token(policy, party.arn))
         kind = "open-trust" if is_open else "outside-trust"
         yield Finding(kind=kind, subject=role.arn, detail=f"{who or party.arn} can assume it{terms}.")
 
@@ -129,13 +133,22 @@ def _admits_every_token(policy: Policy, provider: str) -> bool:
     return any(not any(map(restricts, one.conditions)) for one in allows)
 
 
-def _sharing_findings(snapshot: Snapshot, outside: Mapping[int, list[tuple[str, KeyGroup]]]) -> Iterator[Finding]:
+def _sharing_findings(
+    snapshot: Snapshot, outside: Mapping[int, list[tuple[str, KeyGroup]]], public: Sequence[Mapping[str, int]]
+) -> Iterator[Finding]:
+    """`public` has the keys on which every account may perform each action: directly, and by assuming a role."""
     for place, groups in sorted(outside.items()):
         for principal, group in groups:
             way = ", by assuming a role" if group.is_indirect else ""
-            kind, who = ("public-key", "Every account") if principal == "*" else ("shared-key", principal)
-            actions = ", ".join(action[4:] for action in (*group.allowed, *group.conditional))
-            yield Finding(kind=kind, subject=snapshot.keys[place].arn, detail=f"{who} may call {actions}{way}.")
+            actions = defaultdict(list)
+            for action in (*group.allowed, *group.conditional):
+                if principal == "*" and public[group.is_indirect].get(action, 0) >> place & 1:
+                    actions["public-key", "Every account"].append(action[4:])
+                else:
+                    actions["shared-key", LIMITED_TEXT if principal == "*" else principal].append(action[4:])
+            for (kind, who), names in actions.items():
+                detail = f"{who} may call {', '.join(names)}{way}."
+                yield Finding(kind=kind, subject=snapshot.keys[place].arn, detail=detail)
 
 
 def _key_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator[Finding]:

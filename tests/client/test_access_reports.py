@@ -7,7 +7,10 @@ import pytest
 from keycluster.client.access_reports import current_exposures, direction, key_access, policy_preview, policy_risks
 from keycluster.cluster.authorisation.analysis.candidates import UNKNOWN_ACCOUNT
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
+from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
 from keycluster.cluster.schema.iam.services import RegisterService
+from keycluster.cluster.schema.iam.sessions import RevokeRoleSessions
+from keycluster.cluster.wire.errors import ValidationException
 from keycluster.review.findings import Thresholds
 from keycluster.review.report import review_account
 from keycluster.review.snapshot import read_snapshot
@@ -16,6 +19,7 @@ from tests.support.full import FULL
 from tests.support.identity_machine import trust_policy, web_trust_policy
 from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, policy
 from tests.support.random_accounts import ADMIN, PROVIDER, RandomAccounts, RegionClient, entries_for
+from tests.support.token_issuer import SUBJECT
 
 BATCHES, BATCH_SIZE = (20, 25) if FULL else (1, 25)
 RED = {"StringEquals": {"kms:EncryptionContext:team": "red"}}
@@ -50,7 +54,9 @@ def test_the_matrix_and_the_preview_miss_nobody_in_random_accounts(batch):
         before = {caller: world.decisions(caller) for caller in callers}
         world.put_key_policy(policy(ADMIN, *new))
         changed = {caller for caller in callers if world.decisions(caller) != before[caller]}
-        listed = decrypting(report.principals, report.paths)
+        # Every origin holds sessions by now, whose paths would make up for a missed trust policy.
+        trusted = [path for path in report.paths if "has the session" not in path.steps[0].decision.reason]
+        listed = decrypting(report.principals, trusted)
         previewed = decrypting(preview.changes, (*preview.gained_paths, *preview.lost_paths))
         for caller in changed:
             assert entries_for(caller.principal) & decrypting(preview.changes), (seed, caller.principal)
@@ -118,6 +124,9 @@ def test_pages_of_any_size_give_the_same_report(monkeypatch):
     [
         (allow("kms:PutKeyPolicy"), "kms:PutKeyPolicy"),
         (allow("kms:CreateGrant"), "kms:CreateGrant"),
+        (allow("kms:ReEncrypt*"), "kms:ReEncryptFrom"),
+        (allow("kms:TagResource"), "kms:TagResource"),
+        (allow("kms:UpdateAlias"), "kms:UpdateAlias"),
         (allow("iam:CreateAccessKey", Resource=f"arn:aws:iam::{ACCOUNT}:user/b*"), "iam:CreateAccessKey"),
         (allow("iam:PutUserPolicy", Resource="arn:aws:iam::*:user/${aws:username}"), "iam:PutUserPolicy"),
         (allow("iam:Update*", Resource=f"arn:aws:iam::{ACCOUNT}:role/app"), "iam:UpdateAssumeRolePolicy"),
@@ -239,3 +248,91 @@ def test_public_access_outside_parties_and_a_lockout_are_risks(region):
     ]
     public = client.run(key_access, region.key(ADMIN, allow("kms:Encrypt", "*")))
     assert current_exposures(public) == ["Public access: every account can call Encrypt."]
+
+
+OWN_ROLES, ORGANISATION = f"arn:aws:iam::{ACCOUNT}:role/*", "o-a1b2c3d4e5"
+IN_ORGANISATION = {"StringEquals": {"aws:PrincipalOrgID": ORGANISATION}}
+
+
+def public_findings(region):
+    review = review_account(RegionClient(region).run(read_snapshot, lambda _: None), Thresholds(), lambda _: None)
+    return [each.detail for each in review.findings if each.kind in ("public-key", "open-trust")]
+
+
+@pytest.mark.parametrize(
+    ("effect", "operator", "name", "values", "is_public"),
+    [
+        ("Allow", "StringEquals", "aws:PrincipalOrgID", ORGANISATION, False),
+        ("Allow", "StringEquals", "aws:PrincipalOrgID", "${aws:ResourceOrgID}", False),
+        ("Allow", "ForAnyValue:StringLike", "aws:PrincipalOrgPaths", f"{ORGANISATION}/*", False),
+        ("Allow", "ArnLike", "aws:PrincipalArn", OWN_ROLES, False),
+        ("Allow", "StringLike", "aws:userid", "AROAEXAMPLE:*", False),
+        ("Allow", "StringEquals", "aws:PrincipalAccount", "${aws:ResourceAccount}", False),
+        ("Deny", "StringNotEquals", "aws:PrincipalOrgID", ORGANISATION, False),
+        ("Deny", "ArnNotLike", "aws:PrincipalArn", OWN_ROLES, False),
+        ("Allow", "StringEqualsIfExists", "aws:PrincipalOrgID", ORGANISATION, True),
+        ("Allow", "StringNotEquals", "aws:PrincipalOrgID", ORGANISATION, True),
+        ("Allow", "StringLike", "aws:PrincipalOrgID", [ORGANISATION, "o-*"], True),
+        ("Allow", "ForAllValues:StringLike", "aws:PrincipalOrgPaths", f"{ORGANISATION}/*", True),
+        ("Allow", "ArnLike", "aws:PrincipalArn", [OWN_ROLES, "arn:aws:iam::*:role/app"], True),
+        ("Allow", "StringLike", "aws:PrincipalArn", OWN_ROLES.replace("aws", "*"), True),
+        ("Allow", "ArnNotLike", "aws:PrincipalArn", OWN_ROLES, True),
+        ("Deny", "ForAnyValue:StringNotLike", "aws:PrincipalOrgPaths", f"{ORGANISATION}/*", True),
+    ],
+)
+def test_everybody_is_public_unless_a_condition_keeps_strangers_out(region, effect, operator, name, values, is_public):
+    statement = allow("kms:Decrypt", "*", Condition={operator: {name: values}}) | {"Effect": effect}
+    key = region.key(allow("*", ROOT), statement, *([allow("kms:Decrypt", "*")] if effect == "Deny" else []))
+    assert bool(current_exposures(RegionClient(region).run(key_access, key))) is is_public
+    assert bool(public_findings(region)) is is_public
+
+
+def test_an_account_that_only_an_arn_pattern_names_is_listed(region):
+    theirs = {"ArnLike": {"aws:PrincipalArn": OWN_ROLES.replace(ACCOUNT, OTHER_ACCOUNT)}}
+    report = RegionClient(region).run(key_access, region.key(ADMIN, allow("kms:Decrypt", "*", Condition=theirs)))
+    assert decrypting(report.principals) == {OTHER_ROOT}
+
+
+def test_an_organisations_access_hides_no_public_path(region):
+    key = region.key(allow("*", ROOT), allow("kms:Decrypt", "*", Condition=IN_ORGANISATION))
+    decrypting_role(region, "limited", trust_policy({"AWS": "*"}, **IN_ORGANISATION["StringEquals"]))
+    assert current_exposures(RegionClient(region).run(key_access, key)) == public_findings(region) == []
+    role = decrypting_role(region, "open", trust_policy({"AWS": "*"}))
+    [exposure] = current_exposures(RegionClient(region).run(key_access, key))
+    assert role in exposure
+    assert public_findings(region)[0] == "Every account may call Decrypt, by assuming a role."
+
+
+def test_a_filter_tells_a_principal_without_access_from_a_typo(region):
+    key, ann, client = region.key(), region.user("ann"), RegionClient(region)
+    report = client.run(key_access, key, principal_filter="ann")
+    assert (report.selected, report.principals, report.paths) == ((ann.principal,), (), ())
+    assert report.not_covered.startswith("operators")
+    for typo in ("anne", "group/ann", "AKIA" + "A" * 16, ann.principal + "e", "system:serviceaccount:a:b"):
+        with pytest.raises(ValidationException, match="names no known principal"):
+            client.run(key_access, key, principal_filter=typo)
+
+
+def test_sessions_that_outlast_their_trust_are_listed_under_each_name(region):
+    key, machine, client = region.key(), region.identities, RegionClient(region)
+    machine.register_issuer()
+    ann, partner = region.user("ann"), region.user("partner", allow("*"), account=OTHER_ACCOUNT)
+    hop = machine.create_role("hop", trusts=ann.principal)
+    decrypting_role(region, "reader", trust_policy({"AWS": [hop, OTHER_ROOT]}))
+    decrypting_role(region, "pod", web_trust_policy())
+    first = machine.made(machine.new_session("hop"), caller=ann)
+    for caller in (machine.caller_with(first), partner):
+        machine.made(machine.new_session("reader"), caller=caller)
+    machine.made(body := machine.new_web_session("pod"), caller=machine.web_caller(body.web_identity))
+    for role in ("reader", "pod"):
+        region.change(UpdateAssumeRolePolicy(role, trust_policy({"AWS": ROOT})))
+    names = ["ann", ann.access_key_id, "role/hop", first.access_key_id, partner.principal, f"web-identity/{SUBJECT}"]
+
+    def cleared(*more):
+        reports = {name: client.run(key_access, key, principal_filter=name) for name in (*names, *more)}
+        return [name for name, report in reports.items() if not decrypting(report.principals, report.paths)]
+
+    assert cleared(SUBJECT, OTHER_ACCOUNT) == []
+    for role in ("reader", "pod"):
+        region.change(RevokeRoleSessions(role, ""))
+    assert cleared() == names

@@ -7,9 +7,9 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from keycluster.client.access_paths import OUTSIDE
 from keycluster.client.access_reports import key_access
 from keycluster.client.csv_cells import csv_cell
+from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.schema.iam.attachments import AttachUserPolicy
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.wire import operations as wire

@@ -34,6 +34,8 @@ OF_CALLERS = (
     {"StringEquals": {"aws:PrincipalAccount": OTHER_ACCOUNT}},
     {"StringNotEquals": {"aws:PrincipalAccount": ACCOUNT}},
     {"ArnLike": {"aws:PrincipalArn": "arn:aws:iam::*:*/*1"}},
+    {"ArnLike": {"aws:PrincipalArn": f"arn:aws:iam::{OTHER_ACCOUNT}:role/*"}},
+    {"ArnNotLike": {"aws:PrincipalArn": f"arn:aws:iam::{ACCOUNT}:role/*"}},
     {"StringLike": {"aws:userid": "*:named"}},
     {"StringEquals": {"aws:PrincipalType": "User"}},
 )
@@ -67,6 +69,7 @@ class RegionClient:
         self.get_role_access = partial(send, access.GetRoleAccessRequest)
         self.get_identity_access = partial(send, access.GetIdentityAccessRequest)
         self.get_authorization_details = partial(send, access.GetAuthorizationDetailsRequest)
+        self.list_role_sessions = partial(send, access.ListRoleSessionsRequest)
         self.search_keys = partial(send, access.SearchKeysRequest)
         self.list_grants = partial(send, wire.ListGrantsRequest)
         self.describe_key = partial(send, wire.DescribeKeyRequest)
@@ -75,6 +78,7 @@ class RegionClient:
             return region.read(f"iam:{kind.__name__.removesuffix('Request')}", kind(**fields), caller=caller)
 
         self.iam = SimpleNamespace(
+            get_group=partial(read_iam, iam.GetGroupRequest),
             list_access_keys=partial(read_iam, iam.ListAccessKeysRequest),
             get_access_key_last_used=partial(read_iam, iam.GetAccessKeyLastUsedRequest),
         )

@@ -20,6 +20,11 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, UNKNOWN_ACCOUNT, Candidate
 from keycluster.cluster.authorisation.analysis.grant_bounds import NO_GRANTS, GrantBounds
+from keycluster.cluster.authorisation.analysis.strangers import (
+    fails_for_strangers,
+    holds_for_strangers,
+    names_only_other_accounts,
+)
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import (
@@ -50,7 +55,7 @@ from keycluster.cluster.policies.condition_keys import MFA_PRESENT
 from keycluster.cluster.policies.conditions import Resources, Test, keys_tested
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
-from keycluster.cluster.policies.operators import OPERATORS, Operator
+from keycluster.cluster.policies.operators import Operator
 from keycluster.cluster.policies.principals import SERVICE
 from keycluster.cluster.schema.iam.services import ROLE_PREFIX
 from keycluster.cluster.schema.keys.grants import OPERATIONS as GRANT_OPERATIONS
@@ -81,7 +86,6 @@ _OF_SESSION: Final = frozenset({*FACTS_OF_TOKEN, "aws:PrincipalTag"})
 _OF_RESOURCE: Final = frozenset(
     {"iam:PermissionsBoundary", *(key.name for key in KEYS.values() if ":Resource" in key.name)}
 )
-_EXACT: Final = tuple(one for name, one in OPERATORS.items() if name.startswith("String") and "Equals" in name)
 _FOREIGN: Final = AccessCondition(effect="Allow", text="the principal's own account allows it")
 _TOKEN: Final = AccessCondition(effect="Allow", text="the account's provider accepts the identity token")
 _SESSION_POLICY: Final = AccessCondition(effect="Allow", text="the session's own policies, if any, allow it")
@@ -121,6 +125,11 @@ def actions_on(key: KeyRecord) -> tuple[str, ...]:
 def _keys_of(action: str) -> frozenset[str]:
     """Returns the condition keys whose values come from the parameters of this action's requests."""
     return frozenset(key.name for key in KEYS.values() if action in key.actions and key.source is not Source.FIXED)
+
+
+def _strings(values: object) -> list[str]:
+    """Returns a condition's values, which a policy may write as one value or as a list."""
+    return [str(value) for value in (values if isinstance(values, list) else [values])]
 
 
 class Work:
@@ -304,7 +313,7 @@ class PrincipalAnalysis:
         self._outcomes: dict[int, tuple[_Deferred, int, bool]] = {}
         self._decisions: dict[tuple[object, ...], tuple[AccessDecision, list[Rules]]] = {}
         # The assumptions of the current run of `decide`, and the open rules that it has consulted.
-        self._denies_match = False
+        self._denies_match = self._is_stranger = False
         self._failing: frozenset[int] | None = None
         self._consulted: dict[int, _Deferred] = {}
 
@@ -409,10 +418,15 @@ class PrincipalAnalysis:
                 found |= {id(one): one for one in self._consulted.values() if self._is_boundary(one.policy)}
         listed = sorted(found.values(), key=lambda one: not one.rule.verdict.allowed)[:CONDITIONS_MAX]
         conditions += [self._condition(one, action) for one in listed]
+        is_limited = False
+        if self._candidate.type == "anyone":
+            for_stranger = run(possibly, _NO_ALLOWS, denies_match=False, is_stranger=True)[0]
+            is_limited = not for_stranger.allowed and for_stranger.reason is not Reason.OVER_BUDGET
         return replace(
             self._decided(CONDITIONAL, best),
             conditions=(*conditions, *further),
             has_more_conditions=has_more or len(found) > CONDITIONS_MAX,
+            is_limited=is_limited,
         )
 
     def _find_allows(
@@ -442,8 +456,13 @@ class PrincipalAnalysis:
         *,
         denies_match: bool,
         only_grant: bool = False,
+        is_stranger: bool = False,
     ) -> tuple[Decision, list[_Deferred]]:
-        """Runs `decide`, assuming that all open Allows match except `failing`. If that is None, none matches."""
+        """Runs `decide`, assuming that all open Allows match except `failing`. If that is None, none matches.
+
+        With `is_stranger`, the caller is none of the organisations and identities that conditions name.
+        """
+        self._is_stranger = is_stranger
         self._work.spend(RUN_STEPS + RULE_STEPS * rules)
         self._denies_match, self._failing, self._consulted = denies_match, failing, {}
         subject = replace_field(self._subject, policies=()) if only_grant else self._subject
@@ -457,6 +476,11 @@ class PrincipalAnalysis:
             return False
         if not self._open_tests(deferred, question.action):
             return True
+        if self._is_stranger:
+            tests = [(name, _strings(values)) for name, values in self._written_tests(deferred, question.action)]
+            if deferred.rule.verdict.allowed:
+                return not any(fails_for_strangers(*test) for test in tests)
+            return all(holds_for_strangers(*test) for test in tests)
         self._consulted[id(deferred)] = deferred
         if not deferred.rule.verdict.allowed:
             return self._denies_match
@@ -498,14 +522,23 @@ class PrincipalAnalysis:
                 place
                 for place, test in enumerate(tests)
                 if (self._on.is_any and isinstance(test, Resources))
-                or any(
-                    self._is_account_open(deferred, place, operator)
-                    if key.name in _OF_ACCOUNT
-                    else self._is_open(key, action) and (key.name != MFA_PRESENT or self._tells_sessions(test, action))
-                    for key, operator in keys_tested(test)
-                )
+                or any(self._opens_test(deferred, place, key, operator, action) for key, operator in keys_tested(test))
             )
         return self._open[at]
+
+    def _opens_test(
+        self, deferred: _Deferred, place: int, key: ConditionKey, operator: Operator | None, action: str
+    ) -> bool:
+        """Whether a test's outcome depends on an unknown value of `key`. `operator` is None if it has variables."""
+        if key.name in _OF_ACCOUNT:
+            return self._is_account_open(deferred, place)
+        if not self._is_open(key, action):
+            return False
+        if key.name == "aws:PrincipalArn" and operator and self._candidate.type in ("anyone", "account", "external"):
+            # The accounts in these patterns are candidates of their own (`named_in`), so `*` is none of them.
+            name, values = self._all_written_tests(deferred)[place]
+            return not names_only_other_accounts(name, _strings(values), self._subject.principal.account)
+        return key.name != MFA_PRESENT or self._tells_sessions(deferred.rule.tests[place], action)
 
     def _tells_sessions(self, test: Test, action: str) -> bool:
         """Whether a test of MFA, which nobody has, tells temporary credentials from others. Raises OverBudget."""
@@ -519,15 +552,15 @@ class PrincipalAnalysis:
 
         return holds() != holds("false")
 
-    def _is_account_open(self, deferred: _Deferred, place: int, operator: Operator | None) -> bool:
+    def _is_account_open(self, deferred: _Deferred, place: int) -> bool:
         """Whether a test of the caller's account is open. No outcome may depend on the text of `UNKNOWN_ACCOUNT`."""
         if self._subject.principal.account != UNKNOWN_ACCOUNT:
             return False
-        if self._candidate.type != "anyone" or not any(operator is exact for exact in _EXACT):
+        name, values = self._all_written_tests(deferred)[place]
+        if self._candidate.type != "anyone" or "String" not in name.rpartition(" ")[2]:
             return True
-        values = self._all_written_tests(deferred)[place][1]
         # Accounts that a condition lists are candidates of their own (`named_in`), so `*` is none of them.
-        return not all(str(value).isdigit() for value in (values if isinstance(values, list) else [values]))
+        return not all(value.isdigit() or value == "${aws:ResourceAccount}" for value in _strings(values))
 
     def _is_open(self, key: ConditionKey, action: str) -> bool:
         is_of_request = action in key.actions and key.source is not Source.FIXED  # `_keys_of` lacks tokens' claims.

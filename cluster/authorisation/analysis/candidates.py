@@ -42,7 +42,7 @@ ANY_SESSION: Final = "*"
 """The name of the session that stands for a role. It is no valid name, so no statement or grant names it."""
 _BATCH: Final = 16
 _NO_POLICIES: Final = IdentityPolicies()
-_ACCOUNT: Final = re.compile(r'"([0-9]{12})"')
+_ACCOUNT: Final = re.compile(r'(?:"|:iam::|:sts::)([0-9]{12})[":]')
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,12 +6,14 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 
 if TYPE_CHECKING:
+    from keycluster import KeyClient
     from keycluster.review.findings import AccessReview, PrincipalKeys
 
 DESCRIPTION: Final = (
@@ -29,7 +31,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         commands, "review", "review who can use the account's keys", _review, description=DESCRIPTION
     )
     review.add_argument("--csv", action="store_true", help="print the whole review as CSV")
-    review.add_argument("--principal", metavar="TEXT", help="list the keys of the principals whose ARN contains this")
+    review.add_argument(
+        "--principal", metavar="TEXT", help="list the keys of this principal, named as for `key access`"
+    )
     for name, default, text in (
         ("unused", 90, "report keys and access keys without a use in this time"),
         ("credential", 90, "report older access keys"),
@@ -47,9 +51,6 @@ def _days(text: str) -> int:
 
 
 def _review(options: argparse.Namespace, output: Output) -> None:
-    from msgspec.structs import replace
-
-    from keycluster.client.access_reports import selector
     from keycluster.client.csv_cells import csv_cell
     from keycluster.review.findings import CSV_COLUMNS, Thresholds, csv_rows
     from keycluster.review.report import review_account
@@ -66,8 +67,7 @@ def _review(options: argparse.Namespace, output: Output) -> None:
     finally:
         progress.clear()
     if options.principal is not None:
-        is_selected = selector(options.principal, own_account=review.account)
-        review = replace(review, principals=tuple(each for each in review.principals if is_selected(each.principal)))
+        review = with_client(options, partial(_select, review, options.principal))
     if options.csv:
         writer = csv.writer(sys.stdout, lineterminator="\n")
         writer.writerow(CSV_COLUMNS)
@@ -75,6 +75,20 @@ def _review(options: argparse.Namespace, output: Output) -> None:
     else:
         lines = () if output.json else _lines(review, with_keys=options.principal is not None)
         output.result(review, lines=list(map(printable, lines)))
+
+
+async def _select(review: "AccessReview", name: str, client: "KeyClient") -> "AccessReview":
+    """Keeps the principals that `name` stands for. Raises ValidationException if it names none."""
+    from msgspec.structs import replace
+
+    from keycluster.client.live_sessions import LiveSessions
+    from keycluster.client.principal_names import resolve_principal
+
+    [root] = (each.principal for each in review.principals if each.type == "root")
+    entries = [each.principal for each in review.principals]
+    selection = await resolve_principal(client, name, entries, await LiveSessions.load(client, root))
+    principals = tuple(each for each in review.principals if each.principal in selection.entries)
+    return replace(review, principals=principals, left_out=(*review.left_out, *selection.left_out))
 
 
 class _Progress:

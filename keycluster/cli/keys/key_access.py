@@ -28,13 +28,19 @@ _NOTES: Final = {
     "external": " (in another account)",
     "anyone": " (any account that isn't listed)",
     "provider": " (holders of this issuer's identity tokens)",
+    "token": " (the holder of an identity token)",
     "service principal": " (a service)",
 }
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--action", action="append", help="show only this action, such as kms:Decrypt (repeatable)")
-    parser.add_argument("--principal", metavar="TEXT", help="show only principals whose ARN contains this")
+    parser.add_argument(
+        "--principal",
+        metavar="TEXT",
+        help="show only this principal: a part of an ARN, a group, an access key id, an account number, or "
+        "web-identity/SUBJECT",
+    )
     parser.add_argument("--all", action="store_true", help="also show what is denied, and why")
 
 
@@ -60,11 +66,14 @@ def show_access(options: argparse.Namespace, output: Output) -> None:
             lines += _entry(_WORDS[entry.decision.access], entry, report.actions)
     lines += _paths("By assuming roles:", report.paths, report.actions)
     if not lines:
-        lines.append(f"no matching principal has {'direct ' if report.left_out else ''}access to {name}")
+        lines.append(
+            f"no matching principal has {'direct ' if report.left_out or report.escalations else ''}access to {name}"
+        )
     lines += _paths("May be able to give themselves access:", report.escalations)
     lines += ["", *(f"NOT CHECKED: {text}" for text in report.left_out)]
     lines += textwrap.wrap(f"Never listed: {report.not_covered}.", WIDTH)
-    output.result(report, lines=list(map(printable, lines)))
+    selected = [f"selected: {meaning}" for meaning in report.selected]
+    output.result(report, lines=list(map(printable, (*selected, *lines))))
 
 
 def show_preview(options: argparse.Namespace, output: Output, text: str) -> None:

@@ -8,9 +8,10 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from keycluster.client import access_reports
-from keycluster.client.access_paths import OUTSIDE, AccessPath
+from keycluster.client.access_paths import AccessPath
 from keycluster.client.impacts import keys as impacts
 from keycluster.client.recent_calls import recent_calls
+from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.authorisation.policy_problems import located, statement_lines
 from keycluster.cluster.wire.access import (
     ALLOWED,
@@ -73,6 +74,7 @@ _TYPES: Final = {
     "account": "Another account",
     "anyone": "Any account that isn't listed",
     "provider": "Identity provider",
+    "token": "Holder of an identity token",
     "service principal": "Service",
 }
 
@@ -89,6 +91,8 @@ class Links:
     def name(self, row: Party) -> str:
         if row.type == "anyone":
             return "Anyone"
+        if row.type == "token":
+            return row.principal
         return row.principal.split(":")[4] if row.type == "account" else resource(row.principal)
 
     def kind(self, row: Party) -> str:

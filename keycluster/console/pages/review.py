@@ -7,7 +7,7 @@ from typing import Final, cast
 import trio
 from starlette.responses import Response
 
-from keycluster.client.access_reports import selector
+from keycluster.client.principal_names import selector
 from keycluster.console.csv_export import csv_response
 from keycluster.console.formatting import cli, url
 from keycluster.console.forms import BadInput

@@ -2,14 +2,15 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache, partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
-from keycluster.cluster.schema.iam.credentials import load_access_key
-from keycluster.cluster.schema.iam.identities import HOUR_S, Tags
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
+from keycluster.cluster.schema.iam.identities import HOUR_S, SESSION_KEY_PREFIX, Tags, load_identity
 from keycluster.cluster.schema.iam.sessions import (
     NO_TERMS,
     TOKEN_SECONDS_DEFAULT,
@@ -20,6 +21,7 @@ from keycluster.cluster.schema.iam.sessions import (
     account_session_row,
     load_migration,
     load_session_terms,
+    sources_of,
 )
 from keycluster.cluster.schema.iam.standing import still_stands
 from keycluster.cluster.schema.records import Table
@@ -159,9 +161,31 @@ def list_role_sessions(call: Invocation, request: access.ListRoleSessionsRequest
     rows = view.scan(Table.ACCOUNT_SESSIONS, prefix=account_session_row(account, role_id), after=after, limit=limit + 1)
     found = (load_access_key(view, row[-ACCESS_KEY_ID_CHARACTERS:].decode()) for row, _ in rows[:limit])
     live = [session for session in found if session and session.expires > now and still_stands(view, session)]
+    own_arn = cache(partial(_own_arn, call))
+
+    def described(session: AccessKeyRecord) -> access.RoleSession:
+        description = session_description(view, session)
+        arns = dict.fromkeys(own_arn(source) for source in sources_of(session) if source != session.identity)
+        return replace(description, earlier_callers=tuple(arn for arn in arns if arn and arn != description.started_by))
+
     return access.ListRoleSessionsResponse(
-        sessions=tuple(session_description(view, session) for session in live),
+        sessions=tuple(map(described, live)),
         next_marker=rows[limit - 1][0].removeprefix(start).decode() if len(rows) > limit else None,
+    )
+
+
+def _own_arn(call: Invocation, source: str) -> str:
+    """Returns the ARN of the role, or of the access key's user, if a session's source is of the caller's account."""
+    view, kind = call.node.view, "role"
+    if source.startswith(SESSION_KEY_PREFIX):  # Its role or its access key is a source too.
+        return ""
+    if (access_key := load_access_key(view, source)) is not None:
+        source, kind = access_key.identity, "user"
+    identity = load_identity(view, source)
+    if identity is None or identity.account != call.caller.account:
+        return ""
+    return (
+        f"arn:{call.node.region_record.partition}:iam::{identity.account}:{kind}{identity.path or '/'}{identity.name}"
     )
 
 
