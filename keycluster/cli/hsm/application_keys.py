@@ -36,6 +36,7 @@ from keycluster.cluster.wire.hsm_applications import (
     SHARED_WITH_PATTERN,
     Attributes,
     ObjectInfo,
+    Objects,
 )
 from keycluster.cluster.wire.hsm_attributes import is_destroyable
 from keycluster.cluster.wire.hsm_mechanisms import HMAC_KEY_BYTES, Hash, KeyType, Usage, possible_usage
@@ -229,11 +230,15 @@ def _as_json(info: ObjectInfo) -> dict[str, Any]:
     }
 
 
-def _find(objects: Sequence[ObjectInfo], wanted: str, *, or_certificate: bool = False) -> ObjectInfo:
+def _find(listing: Objects, wanted: str, *, or_certificate: bool = False) -> ObjectInfo:
     """Finds a key by name or label. With `or_certificate`, another object is found if no key matches."""
-    named = [each for each in objects if each.name.hex() == wanted.lower()]
-    matches = named or [each for each in objects if each.attributes.label == wanted]
-    found = [each for each in matches if each.key_type is not None] or (matches if or_certificate else [])
+    named = [each for each in listing.objects if each.name.hex() == wanted.lower()]
+    matches = named or [each for each in listing.objects if each.attributes.label == wanted]
+    found = [each for each in matches if each.key_type is not None]
+    if not found and not named:
+        _require_complete(listing, f"the key {wanted!r}")
+    if not found and or_certificate:
+        found = matches
     if not found:
         raise CommandFailed(f"there is no key {wanted!r}", hint=LIST_HINT)
     if len(found) > 1:
@@ -242,8 +247,14 @@ def _find(objects: Sequence[ObjectInfo], wanted: str, *, or_certificate: bool = 
     return found[0]
 
 
-def _find_pair(objects: Sequence[ObjectInfo], wanted: str) -> ObjectInfo:
-    key = _find(objects, wanted)
+def _require_complete(listing: Objects, sought: str) -> None:
+    """Raises CommandFailed unless the list proves that an object which it lacks doesn't exist (rule H5)."""
+    if not listing.is_complete:
+        raise CommandFailed(f"{sought} wasn't found, but {INCOMPLETE_TEXT}", code=HsmCode.NOT_READY)
+
+
+def _find_pair(listing: Objects, wanted: str) -> ObjectInfo:
+    key = _find(listing, wanted)
     if not key.public:
         kind = "HMAC" if key.key_type is KeyType.HMAC else "AES"
         raise CommandFailed(f"{wanted!r} is an {kind} key, but this command needs an RSA or EC key")
@@ -275,12 +286,12 @@ def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> i
     if options.user is not None and not re.match(SHARED_WITH_PATTERN, options.user):
         raise CommandFailed(f"{options.user!r} is neither a crypto user's name nor kmip/GROUP")
     with _client(options) as client:
-        objects, user = client.listing().objects, options.user or client.credentials.user
+        listing, user = client.listing(), options.user or client.credentials.user
         if is_shared:
-            name = _find(objects, options.key).name
+            name = _find(listing, options.key).name
             missing = list(client.share(name, user).missing)
         else:
-            name = _unlisted_name(objects, options.key) or _find(objects, options.key).name
+            name = _unlisted_name(listing.objects, options.key) or _find(listing, options.key).name
             command = f"unshare {{}} {options.user or ''}".rstrip()
             missing = _revoke(partial(client.share, user=user, is_shared=False), [name], command)
     line = f"{user} {'can' if is_shared else 'cannot'} use {options.key}"
@@ -289,12 +300,12 @@ def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> i
 
 def run_delete(options: argparse.Namespace, output: Output) -> int:
     with _client(options) as client:
-        objects = client.listing().objects
-        if name := _unlisted_name(objects, options.key):
+        listing = client.listing()
+        if name := _unlisted_name(listing.objects, options.key):
             names = [name]
         else:
-            key = _find(objects, options.key, or_certificate=True)
-            names = [each.name for each in (key, *_destroyable(_certificates_of(key, objects)))]
+            key = _find(listing, options.key, or_certificate=True)
+            names = [each.name for each in (key, *_destroyable(_certificates_of(key, listing.objects)))]
         missing = _revoke(client.delete, names, "delete {}")
     return report_change(output, {"Deleted": [name.hex() for name in names]}, [f"{options.key} is deleted"], missing)
 
@@ -302,9 +313,9 @@ def run_delete(options: argparse.Namespace, output: Output) -> int:
 def key_details(options: argparse.Namespace) -> str:
     """Describes the target of a deletion, for a dry run."""
     with _client(options) as client:
-        objects = client.objects()
-    key = _find(objects, options.key, or_certificate=True)
-    return f"named {key.name.hex()}; certificates: {len(_destroyable(_certificates_of(key, objects)))}"
+        listing = client.listing()
+    key = _find(listing, options.key, or_certificate=True)
+    return f"named {key.name.hex()}; certificates: {len(_destroyable(_certificates_of(key, listing.objects)))}"
 
 
 def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
@@ -335,7 +346,7 @@ def _revoke(revoke: Callable[[bytes], Spread], names: Sequence[bytes], command: 
 
 def run_public_key(options: argparse.Namespace, output: Output) -> None:
     with _client(options, logs_in=False) as client:
-        key = serialization.load_der_public_key(_find_pair(client.objects(), options.key).public)
+        key = serialization.load_der_public_key(_find_pair(client.listing(), options.key).public)
     _print_pem("PublicKey", key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo), output)
 
 
@@ -346,7 +357,7 @@ def run_sign(options: argparse.Namespace, output: Output) -> None:
         written(options.out, replaces=FileKind.EMPTY, force=options.force, is_public=True) as file,
         _client(options) as client,
     ):
-        key = _find_pair(client.objects(), options.key)
+        key = _find_pair(client.listing(), options.key)
         file.write(sign_digest(client, key, digest, Hash(options.hash), pss=options.pss))
         if file.is_standard_output:
             return
@@ -363,7 +374,7 @@ def run_csr(options: argparse.Namespace, output: Output) -> None:
     if options.san:
         builder = builder.add_extension(x509.SubjectAlternativeName(map(_host, options.san)), critical=False)
     with _client(options) as client:
-        key = _find_pair(client.objects(), options.key)
+        key = _find_pair(client.listing(), options.key)
         request = sign_request(client, key, builder, Hash(options.hash)).public_bytes(Encoding.PEM)
     if options.out is None:
         _print_pem("Request", request, output)
@@ -388,9 +399,10 @@ def run_certificate(options: argparse.Namespace, output: Output) -> int:
     if options.source is not None:
         return _store_certificate(options, output)
     with _client(options, logs_in=False) as client:
-        objects = client.objects()
-    certificates = _certificates_of(_find_pair(objects, options.key), objects)
+        listing = client.listing()
+    certificates = _certificates_of(_find_pair(listing, options.key), listing.objects)
     if not certificates:
+        _require_complete(listing, f"a certificate of {options.key!r}")
         raise CommandFailed(f"{options.key!r} has no certificate", hint="--in stores one")
     _print_pem("Certificate", x509.load_der_x509_certificate(certificates[0].public).public_bytes(Encoding.PEM), output)
     return 0
@@ -404,8 +416,8 @@ def _store_certificate(options: argparse.Namespace, output: Output) -> int:
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         raise CommandFailed(f"{options.source} is not a certificate in PEM or DER") from None
     with _client(options) as client:
-        objects = client.objects()
-        key = _find_pair(objects, options.key)
+        listing = client.listing()
+        key = _find_pair(listing, options.key)
         if key.owner != client.credentials.user:
             raise CommandFailed(f"only the key's owner, {key.owner}, may store its certificate")
         if certified != key.public:
@@ -414,7 +426,7 @@ def _store_certificate(options: argparse.Namespace, output: Output) -> int:
             raise CommandFailed(f"{options.key!r} has no id, so a certificate can't refer to it")
         attributes = Attributes(key.attributes.label, key.attributes.id)
         stored = client.store_certificate(chain[0].public_bytes(Encoding.DER), attributes)
-        replaced = _destroyable(_certificates_of(key, objects))
+        replaced = _destroyable(_certificates_of(key, listing.objects))
         missing = _revoke(client.delete, [old.name for old in replaced], "delete {}")
     if len(chain) > 1:
         warn(f"only the first certificate in {options.source} was stored")

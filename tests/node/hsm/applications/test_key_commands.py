@@ -186,3 +186,19 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
         await shell.user("ca", "key sign root --in ed.der --out signature --force")
         await shell.officer("user delete ca --with-keys")
         assert (await shell.officer("user keys"))["Objects"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_polls")
+async def test_an_incomplete_list_doesnt_prove_that_a_label_is_absent(tmp_path: Path, capsys) -> None:
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        shell = Shell(hsm, capsys)
+        await shell.officer("enable-applications")
+        await shell.add_user("web")
+        await shell.user("web", "key generate tls --type p-256")
+        for place in (1, 2):
+            await hsm.stop(place)
+        await hsm.until(lambda: not hsm.running[0].others.reached)
+        await shell.user("web", "key sign tls --in passphrase --out signature")
+        for line in ("public-key new", "delete new", "delete new --dry-run", "unshare new ci", "certificate tls"):
+            assert "behind or cut off" in await shell.user("web", f"key {line}", 1)
