@@ -8,7 +8,8 @@ import msgspec
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.state.secrets import TOKEN_FOLDER, HsmSecrets, TokenPins
-from keycluster.node.hsm.token.interface import Token, TokenFailed
+from keycluster.node.hsm.token.interface import Token, TokenError, TokenFailed
+from keycluster.node.hsm.token.pkcs11.probe import Need, Outcome, probe
 from keycluster.node.hsm.token.pkcs11.token import (
     ModuleSettings,
     Pkcs11Token,
@@ -50,11 +51,33 @@ async def prepare_token(
     if settings is not None and secrets.token_pins is None:
         try:
             await make_token(settings, _token_secrets(secrets))
-        except TokenFailed:
+        except TokenFailed as error:
             if save is not None and not await has_token(settings):  # The tenant may initialise it now, with other PINs.
                 await save(msgspec.structs.replace(secrets, token_label=""))
-            raise
+            raise await explained(error, config, None) from None
     return secrets
+
+
+async def explained(error: TokenError, config: HsmConfig, secrets: HsmSecrets | None) -> TokenError:
+    """Probes a new member's PKCS #11 module after an error, and returns the error with the missing features added.
+
+    Without `secrets`, the probe only reads the module's list of mechanisms.
+    """
+    settings = _module(config.token)
+    if settings is None or "PIN" in str(error) or "C_Login" in str(error):  # Another login could lock the token.
+        return error
+    pins = TokenSecrets(b"", b"", b"") if secrets is None else _token_secrets(secrets)
+    try:
+        report = await probe(settings, user_pin=pins.user_pin, officer_pin=pins.officer_pin, needs=[Need.CLUSTER])
+    except TokenError:
+        return error
+    missing = [f"{each.feature.title} ({each.detail})" for each in report.findings if each.outcome is Outcome.MISSING]
+    if not missing:
+        return error
+    return TokenFailed(
+        f"{error}. The module can't be a member's token, because it fails these checks of `keycluster hsm probe`: "
+        f"{'; '.join(missing)}. A new cluster can use the software token, with a hardware seal (docs/hsm/tokens.md)"
+    )
 
 
 async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> HsmSecrets:

@@ -40,8 +40,8 @@ from keycluster.node.hsm.state.secrets import (
     write_hsm_secrets,
 )
 from keycluster.node.hsm.tenant import Tenant, certify
-from keycluster.node.hsm.token.interface import Token
-from keycluster.node.hsm.tokens import open_token, prepare_token, with_pins
+from keycluster.node.hsm.token.interface import Token, TokenError
+from keycluster.node.hsm.tokens import explained, open_token, prepare_token, with_pins
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.seals.sealing import SEALED_NAME, Seal
@@ -311,6 +311,8 @@ async def member_parts(
             nursery.cancel_scope.cancel()
     finally:
         store.close()
+    if isinstance(failure, TokenError):
+        raise await explained(failure, config, secrets)
     if failure is not None:
         raise failure
 

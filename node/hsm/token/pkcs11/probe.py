@@ -93,6 +93,7 @@ async def probe(
     *,
     user_pin: bytes = b"",
     officer_pin: bytes = b"",
+    needs: Sequence[Need] = tuple(Need),
     on_test: Callable[[Feature], None] = lambda _feature: None,
 ) -> Report:
     """Probes the token with the module's label, or any token if the label is empty. Raises `TokenFailed`.
@@ -102,7 +103,8 @@ async def probe(
     model, *numbers = await ask_once(module, DescribeToken(module.path, module.label))
     listed = {int(number) for number in numbers}
     findings: dict[Feature, Finding] = {}
-    for feature in FEATURES:
+    features = [feature for feature in FEATURES if feature.need in needs]
+    for feature in features:
         if unlisted := [choice for choice in feature.mechanisms.split() if not _is_listed(choice, listed)]:
             names = ", ".join(unlisted).replace("|", " or ")
             findings[feature] = Finding(feature, Outcome.MISSING, f"the module doesn't list {names}")
@@ -110,7 +112,7 @@ async def probe(
             whose = "security officer's" if user_pin else "user's"
             findings[feature] = Finding(feature, Outcome.UNTESTED, f"needs the {whose} PIN")
     # The officer's test comes last, because a failure leaves the user logged out.
-    queue = deque(sorted((each for each in FEATURES if each not in findings), key=lambda each: each is _OFFICERS))
+    queue = deque(sorted((each for each in features if each not in findings), key=lambda each: each is _OFFICERS))
     while queue:
         try:
             async with worker_process(module.variables) as process:
@@ -128,7 +130,7 @@ async def probe(
             if queue:
                 feature = queue.popleft()
                 findings[feature] = Finding(feature, Outcome.MISSING, str(error))
-    return Report(model.decode(), [findings[feature] for feature in FEATURES])
+    return Report(model.decode(), [findings[feature] for feature in features])
 
 
 def _is_listed(choice: str, listed: set[int]) -> bool:

@@ -3,14 +3,20 @@
 import json
 import subprocess
 import sys
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from keycluster.cluster.wire.pkcs11 import CKA
-from keycluster.node.hsm.token.interface import TokenFailed
+from keycluster.cluster.wire.pkcs11 import CKA, CKR
+from keycluster.node.hsm.config import TokenConfig
+from keycluster.node.hsm.officer.ceremony import found_cluster
+from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from keycluster.node.hsm.token.pkcs11 import probe as probing
 from keycluster.node.hsm.token.pkcs11.probe import FEATURES, Need, Outcome, probe
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.token.tokens import SECRET, settings, softhsm_or_skip
 
 pytestmark = pytest.mark.slow
@@ -74,3 +80,29 @@ async def test_a_wrong_pin_is_tried_once(softhsm_token, faults) -> None:
     with pytest.raises(TokenFailed, match="user rejected the PIN"):
         await probe(faults.settings(softhsm_token), user_pin=b"wrong", officer_pin=b"wrong")
     assert faults.calls("C_Login") == 1
+
+
+@asynccontextmanager
+async def initialising(faults, directory):
+    module = faults.settings(directory / "token")
+    token = TokenConfig(TokenKind.PKCS11, module.label, Path(module.path), tuple(module.variables.items()))
+    async with hsm_cluster(directory, azs=()) as cluster:
+        config = replace(cluster.config("a", "hsm-a"), token=token)
+        yield lambda: found_cluster(config, cluster.tenant, password="a password", environment=cluster.environment)
+
+
+async def test_init_names_the_checks_that_a_module_fails(faults, tmp_path) -> None:
+    faults.order("C_UnwrapKey", f"{CKR.TEMPLATE_INCONSISTENT} always")
+    async with initialising(faults, tmp_path) as init:
+        with pytest.raises(TokenFailed, match=r"fails these checks.*AES key wrap \(.*software token"):
+            await init()
+
+
+async def test_init_doesnt_probe_with_a_rejected_pin(faults, tmp_path) -> None:
+    async with initialising(faults, tmp_path) as init:
+        await init()
+        before = faults.calls("C_Login")
+        faults.order("C_Login", f"{CKR.PIN_INCORRECT} always")
+        with pytest.raises(TokenFailed, match="rejected the PIN"):
+            await init()
+        assert faults.calls("C_Login") == before + 1
