@@ -77,11 +77,19 @@ class MemberStatus(HsmMessage, frozen=True, gc=False):
     """The time since the responding member last fetched this one's records, or since it started. Link version 3."""
 
 
+class ClientKind(StrEnum):
+    CRYPTO_USER = "crypto_user"
+    KMIP_CLIENT = "kmip_client"
+    REGION = "region"
+
+
 class UserStatus(HsmMessage, frozen=True, gc=False):
     name: str
     is_locked: bool
     client: str
     """The certificate name of the client that is logged in here as this user. Empty if there is none."""
+    expires_s: int | None = None
+    """The effective expiry of that client's certificate, in seconds since 1970. Link version 4."""
 
 
 class HsmStatus(HsmMessage, frozen=True, gc=False):
@@ -119,6 +127,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     """Whether the member is removed, but still has its keys. Link version 4."""
     time: int = 0
     """The member's clock, in nanoseconds since 1970. 0 before link version 4."""
+    client_expiries_s: dict[str, int] = field(default_factory=dict)
+    """The earliest effective expiry of an unrevoked certificate, by `ClientKind`. Link version 4."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):

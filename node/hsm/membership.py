@@ -55,6 +55,7 @@ from keycluster.node.hsm.facts import (
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
+from keycluster.node.hsm.state.expiries import ClientExpiries
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
 from keycluster.node.hsm.state.replicated_state import UNFINISHED_TEXT, MemberIdentity, ReplicatedState
@@ -85,6 +86,7 @@ class MembershipCommands:
         self._upkeep = upkeep
         self.me: MemberIdentity = sharing.me
         self.counts = ObjectCounts(sharing)
+        self.expiries = ClientExpiries(sharing)
         self._sharing = sharing
         self._others = others
         self._attempts = attempts
@@ -160,6 +162,7 @@ class MembershipCommands:
     # Requests from the officer.
 
     async def status(self, users: tuple[UserStatus, ...], *, now: int) -> HsmStatus:
+        expiries_s = await self.expiries.earliest(users)
         token, reached = await self._token.status(), self._others.reached | {self.me.node}
         states = self._sharing.store.keys.values()
         return HsmStatus(
@@ -188,6 +191,7 @@ class MembershipCommands:
                 for node, (fact, m) in self._sharing.members().items()
             ),
             users=users,
+            client_expiries_s=expiries_s,
             log_entries=self._log.entries,
             log_head=self._log.head,
             link_version=HSM_LINK_VERSION,

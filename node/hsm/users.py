@@ -29,6 +29,7 @@ from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus,
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.passwords import Passwords
+from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.state.member_reports import new_restriction
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -292,11 +293,13 @@ class Users(PasswordLogins[UserFact]):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked this session: log in again")
 
     def status(self) -> tuple[UserStatus, ...]:
-        def client_of(name: str) -> str:
-            return next((client.name for client in self.clients if client.user == name), "")
+        def status_of(name: str) -> UserStatus:
+            user, clients = self.find(name), [client for client in self.clients if client.user == name]
+            certificates = {client.certificate for client in clients}
+            expires_s = min((effective_expiry_s(each, self._sharing.chain) for each in certificates), default=None)
+            return UserStatus(name, user is not None and user.is_locked, clients[0].name if clients else "", expires_s)
 
-        users = ((name, self.find(name)) for name in self.names())
-        return tuple(UserStatus(name, user is not None and user.is_locked, client_of(name)) for name, user in users)
+        return tuple(map(status_of, self.names()))
 
     # Logins.
 

@@ -124,7 +124,8 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
     ),
     _gauges(
         "certificate_remaining_seconds",
-        "Time until a certificate expires: the node's own (`member`), or the cluster's (`ca`)",
+        "Time until a certificate expires: the node's own (`member`), the cluster's (`ca`), or the first unrevoked "
+        "one of a `crypto_user`, a `kmip_client` or a logged-in `region`. A rotation's renewal deadline counts",
         "certificate",
         lambda now: now.certificates_remaining_s,
     ),

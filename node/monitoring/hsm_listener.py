@@ -52,6 +52,7 @@ class HsmListener(MetricsListener):
         self._sharing = node.sharing
         self._others = node.others
         self._members = node.members
+        self._users = node.users
         self._token = node.token
         self._log = node.log
         self._upkeep = node.upkeep
@@ -75,6 +76,7 @@ class HsmListener(MetricsListener):
         return [family(metric, snapshot) for metric in HSM_METRICS], NO_CHILDREN
 
     async def _snapshot(self) -> HsmSnapshot:
+        clients_s = await self._members.expiries.earliest(self._users.status())
         is_ready, token, free = not await self._not_ready(), await self._token.status(), await self._free_bytes()
         sharing, reached, now_s = self._sharing, self._others.reached, self._clock.wall() / SECOND
         peers = {} if sharing.is_removed else sharing.others()
@@ -99,7 +101,8 @@ class HsmListener(MetricsListener):
             cut_off_limit_s=self._cut_off_limit_s,
             keys_in_one_az=self._keys_in_one_az(azs),
             scarce_keys=sum(state.used > state.left for state in sharing.store.keys.values()),
-            certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()},
+            certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()}
+            | {kind: max(0, expiry - now_s) for kind, expiry in clients_s.items()},
             disk_free_bytes=free,
             verification_age_s=self._upkeep.verification_age_s,
             seals=self._seals().counts(),

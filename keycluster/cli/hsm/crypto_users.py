@@ -24,6 +24,7 @@ from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.hsm.application_keys import print_objects
+from keycluster.cli.hsm.expiries import expiry_text
 from keycluster.client.hsm.credentials import MemberAddress, encode_credentials
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.types import SECOND, NodeId
@@ -50,6 +51,7 @@ from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
+from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.state.masking_keys import OTHER_SOURCE, TRANSFER_S_MAX
 from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
 from keycluster.node.hsm_link import HsmLink
@@ -176,9 +178,10 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
     async def act(
         officer: Officer, _known: KnownCluster, _environment: Environment
     ) -> tuple[Responses[CryptoUserList], list[ClientCertificate]]:
-        return await _user_lists(officer), await _valid_certificates(officer)
+        return await _user_lists(officer), await _unrevoked_certificates(officer)
 
-    lists, certificates = with_officer(options, act)
+    session = OfficerSession(options)
+    (lists, certificates), chain = session.run(act), session.tenant.chain
     found: dict[str, list[CryptoUserStatus]] = {}
     for listed in lists.received.values():
         for user in listed.users:
@@ -188,11 +191,14 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
         is_locked, objects = any(each.is_locked for each in statuses), max(each.objects for each in statuses)
         connections = sum(each.connections for each in statuses)
         subject = certificate_name(name, max(each.generation for each in statuses))
-        serials = [each.serial for each in certificates if each.name == subject]
-        rows.append([name, "locked" if is_locked else "active", f"{objects:,}", f"{connections:,}", " ".join(serials)])
+        expiries = {each.serial: effective_expiry_s(each.der, chain) for each in certificates if each.name == subject}
+        serials = list(expiries)
+        shown = ", ".join(f"{serial} ({expiry_text(time)})" for serial, time in expiries.items())
+        rows.append([name, "locked" if is_locked else "active", f"{objects:,}", f"{connections:,}", shown])
         values.append(
             {"Name": name, "Locked": is_locked, "Objects": objects, "Connections": connections, "Credentials": serials}
         )
+        values[-1]["CredentialsExpire"] = expiries
         values[-1]["Options"] = allowed = sorted({option for each in statuses for option in each.options})
         rows[-1].append(" ".join(allowed))
     value = {"Users": values, "Missing": list(lists.missing)}
@@ -223,12 +229,14 @@ def credentials(options: argparse.Namespace, output: Output) -> None:
             )
         return certificate
 
-    certificate = with_officer(options, act)
+    session = OfficerSession(options)
+    certificate = session.run(act)
+    expires_s = effective_expiry_s(certificate.der, session.tenant.chain)
     output.result(
-        {"User": name, "File": str(options.out), "Serial": certificate.serial, "Expires": certificate.expires_s},
+        {"User": name, "File": str(options.out), "Serial": certificate.serial, "Expires": expires_s},
         lines=[
             f"{options.out} has credentials for {name}: keep it secret",
-            f"serial number {certificate.serial}, valid until {when(certificate.expires_s)}",
+            f"serial number {certificate.serial}, valid until {when(expires_s)}",
         ],
     )
 
@@ -325,7 +333,7 @@ def _no_user(name: str, missing: Mapping[NodeId, str]) -> CommandFailed:
     return CommandFailed(f"there is no crypto user {name}{unless_at(missing)}", hint=LIST_HINT)
 
 
-async def _valid_certificates(officer: Officer) -> list[ClientCertificate]:
+async def _unrevoked_certificates(officer: Officer) -> list[ClientCertificate]:
     records, _ = await officer.records()
     certificates = filter(None, map(recorded_certificate, records.facts.values()))
     return sorted((each for each in certificates if not is_revoked(each, records.get)), key=lambda each: each.issued_s)

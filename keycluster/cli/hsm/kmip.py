@@ -9,9 +9,17 @@ from typing import Final
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file, write_new_files
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files
-from keycluster.cli.common.hsm_tenant import report_outcome, unless_at, warn, warn_of_missing, with_officer
+from keycluster.cli.common.hsm_tenant import (
+    OfficerSession,
+    report_outcome,
+    unless_at,
+    warn,
+    warn_of_missing,
+    with_officer,
+)
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.text_files import read_bytes, read_text_file
+from keycluster.cli.hsm.expiries import expiry_date
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
@@ -34,6 +42,7 @@ from keycluster.node.hsm.state.certificates import (
     requested_key,
     revocation_of,
 )
+from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
 from keycluster.node.hsm_link import HsmLink, LinkLost
 from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem
@@ -88,14 +97,16 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
             warn(f"{name} is shut out: `keycluster hsm service-user set {name}` lets it in with this certificate")
         return certificate
 
-    certificate = with_officer(options, act)
-    value = {"Client": name, "SeesObjectsOf": owner, "Serial": certificate.serial, "Expires": certificate.expires_s}
+    session = OfficerSession(options)
+    certificate = session.run(act)
+    expires_s = effective_expiry_s(certificate.der, session.tenant.chain)
+    value = {"Client": name, "SeesObjectsOf": owner, "Serial": certificate.serial, "Expires": expires_s}
     value |= {"Operations": operations, "ExtractableKeyPairs": extractable_pairs}
     output.result(
         {**value, **{what: str(options.out / file) for what, file in files.items()}},
         lines=[
             f"{name} is certified: {options.out} has {', '.join(files.values())}",
-            f"serial number {certificate.serial}, valid until {when(certificate.expires_s)}",
+            f"serial number {certificate.serial}, valid until {when(expires_s)}",
             *([] if operations is None else [f"it permits only {', '.join(operations)}"]),
             *([f"the private keys that it creates are extractable by {owner}"] if extractable_pairs else []),
         ],
@@ -108,18 +119,20 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
     ) -> tuple[MemberRecords, dict[NodeId, str], int]:
         return *await officer.records(), environment.clock.wall() // SECOND
 
-    records, missing, now_s = with_officer(options, act)
+    session = OfficerSession(options)
+    records, missing, now_s = session.run(act)
     rows, values = [], []
     for each in _certificates(records, options.tenant):
         if not each.name.startswith(KMIP_CLIENT):  # A crypto user's.
             continue
-        state = _state(each, records, now_s)
+        expires_s = effective_expiry_s(each.der, session.tenant.chain)
+        state = _state(each, records, is_expired=expires_s <= now_s)
         rows.append(
             [
                 each.name,
                 each.serial,
                 when(each.issued_s),
-                when(each.expires_s),
+                expiry_date(expires_s),
                 state,
                 ",".join(each.operations or ["all"]) + (" (extractable key pairs)" if each.extractable_pairs else ""),
             ]
@@ -129,7 +142,7 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
                 "Client": each.name,
                 "Serial": each.serial,
                 "Issued": each.issued_s,
-                "Expires": each.expires_s,
+                "Expires": expires_s,
                 "State": state,
                 "Operations": each.operations,
                 "ExtractableKeyPairs": each.extractable_pairs,
@@ -270,10 +283,10 @@ def _is_shut_out(name: str, records: MemberRecords) -> bool:
     return user is not None and content_of(user, UserFact).is_deleted
 
 
-def _state(certificate: ClientCertificate, records: MemberRecords, now_s: int) -> str:
+def _state(certificate: ClientCertificate, records: MemberRecords, *, is_expired: bool) -> str:
     if is_revoked(certificate, records.get):
         return "revoked"
-    if certificate.expires_s < now_s:
+    if is_expired:
         return "expired"
     return "shut out" if _is_shut_out(certificate.name, records) else "valid"
 

@@ -18,6 +18,7 @@ from keycluster.cli.common.hsm_tenant import (
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret
+from keycluster.cli.hsm.expiries import expiry_text
 from keycluster.cli.hsm.kmip import check_may_restore, client_details, shut_out
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
@@ -102,18 +103,15 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
     for answer in responses.received.values():
         for user in answer.users:
             found.setdefault(user.name, []).append(user)
-    shown = [
-        (name, any(user.is_locked for user in of), sorted({user.client for user in of if user.client}))
-        for name, of in sorted(found.items())
-    ]
-    output.table(
-        ["USER", "STATE", "LOGGED IN"],
-        [[name, "locked" if is_locked else "active", ", ".join(clients)] for name, is_locked, clients in shown],
-        value={
-            "Users": [{"Name": name, "Locked": locked, "LoggedIn": clients} for name, locked, clients in shown],
-            "Missing": list(responses.missing),
-        },
-    )
+    rows, values = [], []
+    for name, of in sorted(found.items()):
+        is_locked, clients = any(user.is_locked for user in of), sorted({user.client for user in of if user.client})
+        expires_s = min((user.expires_s for user in of if user.expires_s is not None), default=None)
+        expiry = "" if expires_s is None else expiry_text(expires_s)
+        rows.append([name, "locked" if is_locked else "active", ", ".join(clients), expiry])
+        values.append({"Name": name, "Locked": is_locked, "LoggedIn": clients, "Expires": expires_s})
+    value = {"Users": values, "Missing": list(responses.missing)}
+    output.table(["USER", "STATE", "LOGGED IN", "CERTIFICATE"], rows, value=value)
     warn_of_missing(responses.missing)
 
 

@@ -36,6 +36,7 @@ from keycluster.node.hsm.officer.rotation import (
     valid_certificates,
 )
 from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.tenant import KnownCluster
 from keycluster.node.hsm_link import HsmMember, LinkLost
 
@@ -270,7 +271,7 @@ def _report(
         lambda officer, _, environment: valid_certificates(officer, now_s=environment.clock.wall() // SECOND)
     )
     expiring = {
-        each: chain.renew_by_s(issuer)
+        each: effective_expiry_s(each.der, chain)
         for each in valid
         if (issuer := chain.issuer_of(each.der)) is not None and issuer < chain.generation
     }

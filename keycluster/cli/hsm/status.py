@@ -8,6 +8,7 @@ from typing import Any, Final
 from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow_rotation
 from keycluster.cli.common.output import Output, printable
 from keycluster.cli.common.store_status import verified_line
+from keycluster.cli.hsm.expiries import expiry_warnings
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
@@ -58,12 +59,15 @@ def status(options: argparse.Namespace, output: Output) -> int:
     responding = {*removed.received, *(node for node, reason in removed.missing.items() if MISSED_ROTATION in reason)}
     unconfirmed = [{"Node": node, "Responds": node in responding} for node in (*removed.received, *removed.missing)]
     value = {"Members": members, "Partitioned": bool(partitions), "UnconfirmedRemovals": unconfirmed}
+    value["ExpiryWarnings"] = expiring = expiry_warnings(responses.values())
     value["IsRotating"] = is_rotating or is_interrupted
     output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
         _print_stores(members)
         _print_skews(skews)
+        for warning in expiring:
+            print(f"warning: {warning}")
         if partitions:
             print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
         _print_unconfirmed(removed)
@@ -131,6 +135,7 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         },
         "Keys": response.keys,
         "ScarceKeys": response.scarce,
+        "ClientsExpire": {kind.title().replace("_", ""): time for kind, time in response.client_expiries_s.items()},
         "LinkVersion": response.link_version,
         "Reaches": [each.node for each in peers if each.is_reached],
         "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},

@@ -41,6 +41,7 @@ from keycluster.node.hsm.officer.client import (
 )
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.durability import absence_obstacle
+from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT
 from keycluster.node.hsm.tenant import CA_PATH_LENGTH, ProposedRotation, Tenant, certify
@@ -159,11 +160,7 @@ async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCer
     (records, _), chain = await officer.records(), officer.tenant.chain
 
     def is_valid(certificate: ClientCertificate) -> bool:
-        issuer = chain.issuer_of(certificate.der)
-        is_accepted = issuer == chain.generation or (
-            issuer is not None and chain.has_confirmed(certificate.der) and now_s < chain.renew_by_s(issuer)
-        )
-        return is_accepted and now_s <= certificate.expires_s and not is_revoked(certificate, records.get)
+        return now_s < effective_expiry_s(certificate.der, chain) and not is_revoked(certificate, records.get)
 
     recorded = filter(None, map(recorded_certificate, records.facts.values()))
     return tuple(sorted(filter(is_valid, recorded), key=lambda each: (each.name, each.serial)))

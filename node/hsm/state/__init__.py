@@ -9,6 +9,7 @@ adoption.py          switches to a new CA after a rotation
 rotation_attempts.py refuses admissions while a rotation may still take effect
 set_aside.py         the updates that a rotation has withdrawn, and that await the officer
 retired_cas.py       which certificates from earlier CAs stay valid
+expiries.py          the effective expiry of client certificates
 member_tls.py        the member's own certificate
 peer_connections.py  exchanges records with the other members
 durability.py        when a revocation counts as done, and when a member may have missed one

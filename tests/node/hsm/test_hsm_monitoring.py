@@ -1,6 +1,7 @@
 """An HSM node's monitoring port, over real sockets."""
 
 import ssl
+import time
 from dataclasses import replace
 from http.client import HTTPConnection, HTTPSConnection
 
@@ -12,13 +13,16 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.region import ready_command
 from keycluster.cli.region.config_check import check_config
 from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey
+from keycluster.cluster.wire.hsm_officer import RecordCertificate
 from keycluster.node.config import ConfigError, MetricsConfig
 from keycluster.node.hsm.config import parse_hsm_config, write_hsm_config
 from keycluster.node.hsm.officer.backup_client import fetch_backup
+from keycluster.node.hsm.state.certificates import issue
 from keycluster.node.hsm.token.interface import TokenFailed
+from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
-from tests.support.node.hsm.custody import set_recovery_key
+from tests.support.node.hsm.custody import rotate, set_recovery_key
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
 
@@ -63,6 +67,20 @@ async def add_members(cluster):
     for az in "ab":
         await cluster.add(az, metrics=MetricsConfig(free_address(), tls=az == "b"))
     await cluster.until_all_serve()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_polls")
+async def test_a_clients_remaining_time_ends_at_the_renewal_deadline(tmp_path):
+    async with hsm_cluster(tmp_path, azs=()) as cluster:
+        await add_members(cluster)
+        entropy, metric = cluster.environment.entropy, "certificate_remaining_seconds kmip_client"
+        key = public_key_of_private(new_private_key(entropy))
+        certificate = issue(cluster.tenant, "kmip/db", key, issued_s=int(time.time()), entropy=entropy)
+        await cluster.officer.update(RecordCertificate(certificate.der))
+        assert (await scrape(cluster, 0))[metric] > 3_000 * 86_400
+        await rotate(cluster, renewal_s=86_400)
+        assert 80_000 < (await scrape(cluster, 0))[metric] <= 86_400
 
 
 @pytest.mark.slow

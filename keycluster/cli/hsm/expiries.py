@@ -1,0 +1,40 @@
+"""Describes the effective expiry of client certificates, for the officer's lists and `hsm status`."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from keycluster.cli.common.output import when
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.hsm_officer import ClientKind, HsmStatus
+from keycluster.node.hsm.state.expiries import REFUSED
+from keycluster.node.system.environment import real_environment
+
+WARNING_S: Final = 30 * 86_400
+"""The same as in the alert KeyclusterHsmCertificateExpires."""
+_WARNINGS: Final = {
+    ClientKind.CRYPTO_USER: "a crypto user's credentials file {}: replace and revoke it (`keycluster hsm user list`)",
+    ClientKind.KMIP_CLIENT: "a KMIP client's certificate {}: replace and revoke it (`keycluster hsm kmip-cert list`)",
+    ClientKind.REGION: "a region's certificate {}: run `keycluster hsm register --renew`",
+}
+
+
+def expiry_date(expires_s: int) -> str:
+    return "at a rotation" if expires_s == REFUSED else when(expires_s)
+
+
+def expiry_text(expires_s: int) -> str:
+    return f"{'expires' if _remaining_s(expires_s) > 0 else 'EXPIRED'} {expiry_date(expires_s)}"
+
+
+def expiry_warnings(responses: Iterable[HsmStatus | str]) -> list[str]:
+    """Returns a line for each kind of client that has a certificate with at most `WARNING_S` left."""
+    reports = [each.client_expiries_s for each in responses if isinstance(each, HsmStatus)]
+    return [
+        text.format(expiry_text(min(times)))
+        for kind, text in _WARNINGS.items()
+        if (times := [each[kind] for each in reports if kind in each]) and _remaining_s(min(times)) <= WARNING_S
+    ]
+
+
+def _remaining_s(expires_s: int) -> int:
+    return expires_s - real_environment().clock.wall() // SECOND

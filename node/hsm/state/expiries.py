@@ -1,0 +1,67 @@
+"""Computes when client certificates stop working, which can be years before the dates that they contain."""
+
+from collections.abc import Iterable
+from typing import Final
+
+import trio
+
+from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, certificate_name
+from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind
+from keycluster.cluster.wire.hsm_officer import ClientKind, UserStatus
+from keycluster.node.hsm.ca_chain import CaChain
+from keycluster.node.hsm.state.certificates import RECORD_PREFIX, is_revoked, recorded_certificate
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.user_records import stored_user
+from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
+from keycluster.node.identity.pki import expiry_of, public_key_of
+
+REFUSED: Final = 0
+"""The effective expiry of a certificate that a rotation has invalidated without a renewal period."""
+
+
+def effective_expiry_s(certificate: bytes, chain: CaChain) -> int:
+    """Returns the earliest of a client certificate's expiry, its CA's, and the deadline that `check_issuer` applies."""
+    issuer = chain.issuer_of(certificate)
+    if issuer is None:
+        return REFUSED
+    expires_s = int(min(expiry_of(certificate), expiry_of(chain.cas[issuer])))
+    if issuer == chain.generation:
+        return expires_s
+    if certified_name(certificate).startswith((KMIP_CLIENT, CRYPTO_USER)):
+        return min(expires_s, chain.renew_by_s(issuer)) if chain.has_confirmed(certificate) else REFUSED
+    return expires_s if public_key_of(certificate) in chain.rotations[-1].regions else REFUSED
+
+
+class ClientExpiries:
+    """Finds the earliest effective expiry for each kind of client, for `hsm status` and the metrics.
+
+    An expired certificate counts until it is revoked, or its alert would resolve just as its client stops working.
+    """
+
+    def __init__(self, state: ReplicatedState) -> None:
+        self._state = state
+        self._place = -1
+        self._recorded: dict[str, int] = {}
+        """The result for the recorded certificates, cached until a record is stored."""
+
+    async def earliest(self, users: Iterable[UserStatus]) -> dict[str, int]:
+        """Returns Unix seconds by `ClientKind`. Regions' certificates aren't recorded, so they come from `users`."""
+        if self._place != (place := self._state.store.last_place):
+            self._recorded, self._place = await self._read_recorded(), place
+        regions = [user.expires_s for user in users if user.expires_s is not None]
+        return self._recorded | ({ClientKind.REGION.value: min(regions)} if regions else {})
+
+    async def _read_recorded(self) -> dict[str, int]:
+        store, found = self._state.store, dict[str, int]()
+        names = (each.name.decode() for each in store.of(FactKind.CRYPTO_USER))
+        users = ((name, stored_user(store, CryptoUserFact, name)) for name in names)
+        subjects = {certificate_name(name, user.generation) for name, user in users if user and not user.is_deleted}
+        records = [each for each in store.of(FactKind.OBJECT) if each.name.startswith(RECORD_PREFIX)]
+        for certificate in filter(None, map(recorded_certificate, records)):
+            await trio.lowlevel.checkpoint()  # Each certificate may need a signature check.
+            is_kmip = certificate.name.startswith(KMIP_CLIENT)
+            if (is_kmip or certificate.name in subjects) and not is_revoked(certificate, store.get):
+                kind = (ClientKind.KMIP_CLIENT if is_kmip else ClientKind.CRYPTO_USER).value
+                expires_s = effective_expiry_s(certificate.der, self._state.chain)
+                found[kind] = min(expires_s, found.get(kind, expires_s))
+        return found
