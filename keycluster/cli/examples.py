@@ -2,6 +2,8 @@
 
 from typing import Final
 
+_OFFICER: Final = "--tenant tenant/"
+_CRYPTO_USER: Final = "--credentials web.toml"
 _ARGUMENTS: Final = {
     "dev": ["--dir demo"],
     "setup": [
@@ -45,6 +47,35 @@ _ARGUMENTS: Final = {
         "demo/objects --since 24h --refused",
     ],
     "audit verify": ["s3://trail --head head.json"],
+    "hsm init": [f"--config hsm.toml {_OFFICER} --node hsm-a --az a --address hsm-a.example.net:7400 --seal key-file"],
+    "hsm join": [f"--config hsm.toml {_OFFICER} --node hsm-b --az b --address hsm-b.example.net:7400 --seal key-file"],
+    "hsm run": ["--config hsm.toml"],
+    "hsm renew": [f"--config hsm.toml {_OFFICER}"],
+    "hsm status": [_OFFICER],
+    "hsm remove": [f"hsm-a {_OFFICER}"],
+    "hsm register": [f"{_OFFICER} --endpoints account.json"],
+    "hsm log": [f"hsm-a {_OFFICER}"],
+    "hsm probe": ["--module /usr/lib/softhsm/libsofthsm2.so"],
+    "hsm rotate": [f"{_OFFICER} --backup rotated.backup --shares 3/5"],
+    "hsm restore": [f"hsm.backup --config hsm.toml {_OFFICER}"],
+    "hsm backup new-key": [f"{_OFFICER} --shares 3/5"],
+    "hsm backup create": [f"hsm.backup {_OFFICER}"],
+    "hsm backup verify": ["hsm.backup --decrypt"],
+    "hsm user create": [f"web {_OFFICER}"],
+    "hsm user credentials": [f"web {_OFFICER} --out web.toml"],
+    "hsm key generate": [f"tls --type p-256 {_CRYPTO_USER}"],
+    "hsm key list": [_CRYPTO_USER],
+    "hsm key csr": [f"tls --subject-name CN=www.example.com --san www.example.com {_CRYPTO_USER}"],
+    "hsm key sign": [f"releases --in app.tar --out app.sig {_CRYPTO_USER}"],
+    "hsm key share": [f"releases ci {_CRYPTO_USER}"],
+    "hsm pkcs11 setup": [_CRYPTO_USER],
+    "hsm kmip-cert issue": [f"payments/db1 {_OFFICER} --out db1/"],
+    "hsm kmip-key create": ["orders-1 --client db1/ --address hsm-a.example.net:5696"],
+    "hsm quorum set": [
+        f"{_OFFICER} --approvals inbox/ --threshold 2 --officer a=a.pub --officer b=b.pub --officer c=c.pub"
+    ],
+    "hsm quorum approve": ["inbox/5f0c2a9be417.request --key-file alice.key"],
+    "key-store create": ["payments --cluster cluster-abcdefghijk --trust-anchor tenant/ca.pem"],
 }
 
 

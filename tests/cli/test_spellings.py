@@ -35,6 +35,7 @@ def test_no_two_commands_differ_by_a_plural():
 def test_examples_in_help_parse():
     examples = {name: parser.format_help().partition("\nexamples:\n")[2] for name, parser in COMMANDS.items()}
     assert sum(map(bool, examples.values())) >= 30
+    assert sum(bool(lines) for name, lines in examples.items() if name.startswith("hsm ")) >= 25
     for name, lines in examples.items():
         for line in lines.splitlines():
             assert parse(line.removeprefix("  keycluster ")).run is COMMANDS[name].get_default("run")
