@@ -93,6 +93,9 @@ ADDED_FLAGS: Final = {
 ADDED_IN_0_5: Final = {
     **dict.fromkeys(("audit usage", "audit verify"), ("--env-file",)),
     "audit query": ("--env-file", "--custody"),
+    **dict.fromkeys(
+        ("hsm init", "hsm join"), ("--node", "--az", "--address", "--seal", "--kmip-address", "--s3-url", "--env-file")
+    ),
     "region confirm-restore": ("--env-file", "--approvals"),
     **dict.fromkeys(
         ("access-key create", "node create-token", "iam issuer register", "service create"), ("--approvals",)

@@ -286,6 +286,7 @@ def test_no_command_writes_a_file_past_the_writer() -> None:
         "dev/runner.py",  # Its log.
         "dev/processes.py",  # The nodes' logs.
         "common/secret_delivery.py",  # /dev/null.
+        "hsm/member_files.py",  # The configuration's directory. It refuses to change an existing configuration.
         "region/setup/checks.py",  # A temporary directory.
         "region/setup/restoring.py",  # A copy of the backup in a temporary directory.
         "region/setup/service.py",  # The unit and its drop-in.

@@ -11,9 +11,9 @@ import pytest
 
 from keycluster.cli.common.installation import TEMPLATES, template, unit_word
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.main import main
 from keycluster.cli.region.setup import command, seals, service, steps
-from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.node.startup import units
 from keycluster.node.system.environment import real_environment
 from tests.support.region.setup_machine import SetupMachine

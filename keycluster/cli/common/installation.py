@@ -17,7 +17,9 @@ TEMPLATES: Final = (
     "console.env",
 )
 CONFIG: Final = Path("/etc/keycluster/node.toml")
-_SERVICES: Final = {CONFIG: "keycluster", Path("/etc/keycluster-hsm/hsm.toml"): "keycluster-hsm"}
+HSM_CONFIG: Final = Path("/etc/keycluster-hsm/hsm.toml")
+HSM_DATA: Final = Path("/var/lib/keycluster-hsm/data")
+_SERVICES: Final = {CONFIG: "keycluster", HSM_CONFIG: "keycluster-hsm"}
 DATA: Final = Path("/var/lib/keycluster/data")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The PATH that systemd gives a service."""

@@ -15,6 +15,7 @@ from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret, read_secret_variants
+from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.node.config import ConfigError
@@ -55,6 +56,7 @@ def token_pins(options: argparse.Namespace) -> TokenPins | None:
 
 def init(options: argparse.Namespace, output: Output) -> None:
     """Creates an HSM cluster's first member, and the tenant directory if it is missing. Raises CommandFailed."""
+    generate_files(options, output)
     config, pins, environment = member_config(options), token_pins(options), real_environment()
     folder, disk = options.tenant, environment.disk
     check_stdout()
@@ -95,6 +97,7 @@ def init(options: argparse.Namespace, output: Output) -> None:
 
 def join(options: argparse.Namespace, output: Output) -> None:
     """Adds the HSM node that --config describes to the cluster. Raises CommandFailed."""
+    generate_files(options, output)
     config, pins = member_config(options), token_pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> HsmMember:

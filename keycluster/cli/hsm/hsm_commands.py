@@ -20,7 +20,7 @@ from keycluster.cli.hsm import application_commands, custody_commands, pkcs11_co
 
 DESCRIPTION: Final = (
     "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
-    "docs/hsm/cluster.md for the setup."
+    "docs/hsm/key-store.md for the setup."
 )
 NODE_DESCRIPTION: Final = (
     "Runs an HSM node that `hsm init` or `hsm join` created, until SIGINT or SIGTERM. The node serves once it has "
@@ -90,6 +90,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     ):
         command = _officers(group, name, help_text, run, description=description)
         _add_member_options(command)
+        if name != "renew":
+            _add_generating_options(command)
     remove = _officers(
         group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
     )
@@ -272,6 +274,27 @@ def _add_member_options(command: argparse.ArgumentParser) -> None:
             metavar="FILE",
             help=f"read the {whose} PIN from this file, for a PKCS #11 token that you initialised",
         )
+
+
+def _add_generating_options(command: argparse.ArgumentParser) -> None:
+    add = command.add_argument
+    add("--node", metavar="NAME", help="generate --config, for a member with this name and a software token")
+    add("--az", metavar="AZ", help="with --node: the member's availability zone")
+    add("--address", metavar="HOST:PORT", help="with --node: the address at which others reach the member")
+    add(
+        "--seal",
+        action="append",
+        metavar="SEAL",
+        help="with --node: tang:URL, key-file[:PATH], or file:TOML with [[seal]] tables (repeatable)",
+    )
+    add("--kmip-address", metavar="HOST:PORT", help="with --node: also serve KMIP, at this address")
+    add(
+        "--s3-url",
+        metavar="URL",
+        help="with --node: the object store for backups. Stores it beside --config, with the access key from "
+        "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else from a prompt",
+    )
+    add("--env-file", type=Path, metavar="FILE", help="with --node: take the object store's variables from this file")
 
 
 def _add_config(parser: argparse.ArgumentParser) -> None:

@@ -6,5 +6,5 @@
     steps.py        writes the files, creates the node, and starts it
     restoring.py    the parts that only --restore needs
 
-`questions.py`, `seals.py`, `buckets.py`, `config_text.py` and `service.py` each know one subject.
+`config_text.py` and `service.py` each know one subject.
 """

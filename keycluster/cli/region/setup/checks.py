@@ -17,11 +17,11 @@ import trio
 
 from keycluster.cli.common.installation import SYSTEM_PATH
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.seal_check import check_with_seals
+from keycluster.cli.common.seal_options import PIPE_NAME
 from keycluster.cli.region.setup.certificates import is_valid_for
 from keycluster.cli.region.setup.plan import Goal, Plan
-from keycluster.cli.region.setup.questions import Dialogue
-from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed
 from keycluster.cluster.schema.region.public_address import host_and_port
 from keycluster.node.addresses import split_address

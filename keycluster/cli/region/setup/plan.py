@@ -12,15 +12,15 @@ from typing import Any, Final
 
 import trio
 
+from keycluster.cli.common import bucket_options
 from keycluster.cli.common.installation import DATA
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.questions import Dialogue
+from keycluster.cli.common.seal_options import FORMS, Seals, read_seals
 from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
 from keycluster.cli.region.join_tokens import read_token
-from keycluster.cli.region.setup import buckets
 from keycluster.cli.region.setup.certificates import read_ca_file
 from keycluster.cli.region.setup.config_text import config_text
-from keycluster.cli.region.setup.questions import Dialogue
-from keycluster.cli.region.setup.seals import FORMS, Seals, read_seals
 from keycluster.cluster.environment import Bucket, Environment
 from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.public_address import host_and_port
@@ -325,11 +325,11 @@ def _variables(
     options: argparse.Namespace, plan: Plan, stored: dict[str, str] | None, preview: Preview | None, dialogue: Dialogue
 ) -> dict[str, str]:
     if not plan.config.has_bucket:
-        return buckets.with_options(stored or {}, options)
+        return bucket_options.with_options(stored or {}, options)
     if plan.new_text is None and stored is not None:
-        return buckets.resume_variables(stored, options, dialogue)
+        return bucket_options.resume_variables(stored, options, dialogue)
     region = {} if preview is None else dict(preview.variables)
-    return buckets.collect_variables(stored or {}, options, dialogue, region=region)
+    return bucket_options.collect_variables(stored or {}, options, dialogue, region=region)
 
 
 def _seals(specifications: list[str]) -> Seals:

@@ -12,12 +12,12 @@ from pathlib import Path
 from keycluster.cli.backup.archive_access import scratch_directory
 from keycluster.cli.backup.destinations import SUFFIX
 from keycluster.cli.backup.sources import BUCKET_SCHEME, Source, open_source, parse_source
+from keycluster.cli.common import bucket_options
 from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
 from keycluster.cli.common.users import as_editor
-from keycluster.cli.region.setup import buckets
 from keycluster.cli.region.setup.plan import Plan, merged_config
-from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.records import StateReader
@@ -75,7 +75,7 @@ def with_former_settings(plan: Plan, former: FormerSettings, options: argparse.N
     if config.has_bucket and not options.restore.startswith(BUCKET_SCHEME):
         variables = overridden(former.variables, variables)
     if config.has_bucket and not has_credentials(variables):
-        variables = buckets.collect_variables(variables, options, dialogue, region={})
+        variables = bucket_options.collect_variables(variables, options, dialogue, region={})
     return replace(plan, config=config, new_text=text, variables=variables)
 
 

@@ -7,10 +7,10 @@ from typing import Final
 import trio
 
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.readiness import check_ready, monitoring_url
 from keycluster.cli.region.setup import service
 from keycluster.cli.region.setup.plan import given_key_files
-from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.node.config import NodeConfig, SealKind
 
 READY_S_MAX: Final = 120.0

@@ -27,11 +27,13 @@ import trio
 
 from keycluster.cli.backup.restore import point_fields, point_lines, settings_warnings
 from keycluster.cli.backup.sources import BUCKET_SCHEME
+from keycluster.cli.common import bucket_options
 from keycluster.cli.common.bootstrap import EXPECTED, begin_region, init_region, is_interrupted
 from keycluster.cli.common.connection import region_names
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.recovery_shares import (
     CLEARED,
     ask_for_recovery_key,
@@ -39,11 +41,11 @@ from keycluster.cli.common.recovery_shares import (
     check_copy,
     new_recovery_key,
 )
+from keycluster.cli.common.seal_options import PIPE_NAME
 from keycluster.cli.common.users import Identity
-from keycluster.cli.region.setup import buckets, service
+from keycluster.cli.region.setup import service
 from keycluster.cli.region.setup.checks import check_plan
 from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, join_failure, make_plan
-from keycluster.cli.region.setup.questions import Dialogue
 from keycluster.cli.region.setup.restoring import (
     former_trail,
     remaining_steps,
@@ -51,7 +53,6 @@ from keycluster.cli.region.setup.restoring import (
     store_problems,
     with_former_settings,
 )
-from keycluster.cli.region.setup.seals import PIPE_NAME
 from keycluster.cli.region.setup.service import Users
 from keycluster.cli.region.setup.starting import approved_settings, given_settings, start_node
 from keycluster.cli.region.setup.void_shares import SHARES_NOTE, shares_note, void_shares
@@ -187,7 +188,7 @@ class _Setup:
         """Rejects options that contradict a finished node's variables, and warns of those that can't be compared."""
         options = self._options
         stored = self._stored_variables() if options.s3_url or options.env_file else None
-        if different := list(buckets.contradictions(stored or {}, options)):
+        if different := list(bucket_options.contradictions(stored or {}, options)):
             path = self._path.with_name(FILE_NAME)
             raise CommandFailed(
                 f"{path} differs from {' and '.join(different)}; nothing was changed",
@@ -282,7 +283,9 @@ class _Setup:
 
     def _write_settings(self, plan: Plan) -> None:
         if plan.variables != (self._stored_variables() or {}):
-            self._disk.replace(self._path.with_name(FILE_NAME), buckets.environment_text(plan.variables).encode())
+            self._disk.replace(
+                self._path.with_name(FILE_NAME), bucket_options.environment_text(plan.variables).encode()
+            )
         if plan.new_text is not None:
             self._disk.replace(self._path, plan.new_text.encode())
             self._dialogue.tell(f"wrote {self._path}")
@@ -294,7 +297,7 @@ class _Setup:
         if existing is not None:  # Without a configuration, the operator has moved the old node aside.
             self._refuse_second_node(existing)
         if options.restore.startswith(BUCKET_SCHEME):
-            stored = buckets.collect_variables(stored or {}, options, dialogue, region={})
+            stored = bucket_options.collect_variables(stored or {}, options, dialogue, region={})
             self._users = self._users.with_variables(stored)
         options.region = options.region or (existing and existing.region)
         with source_of(options, self._users, output, self._environment) as source:

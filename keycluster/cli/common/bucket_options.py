@@ -4,12 +4,18 @@ import argparse
 import os
 import re
 from collections.abc import Iterator, Mapping
+from typing import Final
 
 from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.region.setup.questions import Dialogue
+from keycluster.cli.common.questions import Dialogue
 from keycluster.cluster.environment import BUCKET_VARIABLES, bucket_variables
 from keycluster.node.system.variables import CREDENTIALS, ROUTE, SESSION_TOKEN, overridden
+
+_HEAD: Final = """\
+# The environment of keycluster.service. It has secrets.
+# The node reloads the bucket's credentials and address. After other changes, restart it.
+"""
 
 
 def with_options(variables: Mapping[str, str], options: argparse.Namespace) -> dict[str, str]:
@@ -39,7 +45,12 @@ def resume_variables(stored: Mapping[str, str], options: argparse.Namespace, dia
 
 
 def collect_variables(
-    stored: Mapping[str, str], options: argparse.Namespace, dialogue: Dialogue, *, region: Mapping[str, str]
+    stored: Mapping[str, str],
+    options: argparse.Namespace,
+    dialogue: Dialogue,
+    *,
+    region: Mapping[str, str],
+    alternative: str = ". With --no-bucket the node needs none",
 ) -> dict[str, str]:
     """Returns a new node's variables: the stored ones, overridden by a member's, this process's, and the options."""
     variables = {**stored, **{name: value for name, value in region.items() if name in BUCKET_VARIABLES}}
@@ -48,7 +59,7 @@ def collect_variables(
     key_id, secret = CREDENTIALS
     if key_id not in variables or secret not in variables:
         if not dialogue.can_ask:
-            hint = f"set {key_id} and {secret}, or give them in --env-file FILE. With --no-bucket the node needs none"
+            hint = f"set {key_id} and {secret}, or give them in --env-file FILE{alternative}"
             raise CommandFailed("the bucket's credentials are needed", hint=hint, status=2)
         variables[key_id] = dialogue.ask("The bucket's access key id", option=key_id, default=variables.get(key_id))
         typed = {key_id: variables[key_id], secret: dialogue.ask_secret("Its secret access key")}
@@ -70,9 +81,7 @@ def _overridden(variables: Mapping[str, str], given: Mapping[str, str]) -> dict[
     return merged
 
 
-def environment_text(variables: Mapping[str, str]) -> str:
+def environment_text(variables: Mapping[str, str], *, head: str = _HEAD) -> str:
     """Formats variables so that both systemd and a shell read them unchanged."""
     escaped = {name: re.sub(r'([\\"$`])', r"\\\1", value) for name, value in variables.items()}
-    head = "# The environment of keycluster.service. It has secrets.\n"
-    head += "# The node reloads the bucket's credentials and address. After other changes, restart it.\n"
     return head + "".join(f'{name}="{value}"\n' for name, value in escaped.items())
