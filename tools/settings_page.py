@@ -82,7 +82,7 @@ _PAGE: Final = """\
 # Configuration
 
 A node reads one TOML file when it starts: `keycluster node run --config FILE`, or `keycluster hsm run --config FILE`
-for an [HSM node](../hsm/cluster.md). Relative paths are resolved from the file's directory. The file never contains a
+for an [HSM node](../hsm/README.md). Relative paths are resolved from the file's directory. The file never contains a
 secret.
 
 `keycluster config check FILE` validates a file, and runs the node's

@@ -147,7 +147,7 @@ class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     log_bytes: int = LOG_BYTES_DEFAULT
     """Maximum size of the node's own log, at least 1048576. The oldest files are deleted first."""
     cut_off_seconds: int = 0
-    """Maximum time that this node serves while it is [cut off](../hsm/cluster.md#partitions) from the other members,
+    """Maximum time that this node serves while it is [cut off](../reference/hsm.md#partitions) from the other members,
     and so may miss revocations: 10 to 2592000, or 0 for no limit."""
 
 

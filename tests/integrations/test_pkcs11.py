@@ -35,6 +35,7 @@ from keycluster.node.hsm.token.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import (
     P11_KITS,
     PIN,
+    REFERENCE,
     Shell,
     build_signer,
     client_library,
@@ -106,7 +107,7 @@ def test_pkcs11_tool_generates_a_key_and_signs(shell, version):
 
 @versions
 def test_the_page_lists_the_mechanisms_of_each_version(shell, version, monkeypatch):
-    rows = [line.split("|") for line in section("Mechanisms").splitlines() if line.startswith("| `")]
+    rows = [line.split("|") for line in section("Mechanisms", REFERENCE).splitlines() if line.startswith("| `")]
     column = 3 if version == "0.24" else 4
     listed = {name for row in rows if row[column].strip() == "yes" for name in re.findall(r"CKM_(\w+)", row[1])}
     numbers, count = (c_ulong * 64)(), c_ulong(64)

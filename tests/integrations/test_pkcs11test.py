@@ -1,4 +1,4 @@
-"""google/pkcs11test against the library, and against SoftHSM2 through the same p11-kit (docs/hsm/pkcs11.md)."""
+"""google/pkcs11test against the library, and against SoftHSM2 through the same p11-kit (reference/pkcs11.md)."""
 
 import re
 import subprocess

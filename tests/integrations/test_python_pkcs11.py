@@ -1,4 +1,4 @@
-"""python-pkcs11's own suite against the library, and against SoftHSM2 with and without p11-kit (docs/hsm/pkcs11.md)."""
+"""python-pkcs11's own suite against the library, and against SoftHSM2 with and without p11-kit."""
 
 import re
 import subprocess

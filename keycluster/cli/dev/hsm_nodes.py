@@ -1,4 +1,4 @@
-"""Runs the HSM nodes of `keycluster dev --hsm N`. Performs the tenant's setup (hsm/cluster.md) and stores its secrets.
+"""Runs the HSM nodes of `keycluster dev --hsm N`. Performs the tenant's setup and stores its secrets.
 
     DIR/hsm/tenant/             the tenant directory
     DIR/hsm/officer-password    its passphrase

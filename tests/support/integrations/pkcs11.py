@@ -22,6 +22,7 @@ from tests.support.programs import INSTALLED, program
 from tests.support.waiting import wait_for
 
 PAGE = TESTS.parent / "docs/hsm/pkcs11.md"
+REFERENCE = TESTS.parent / "docs/reference/pkcs11.md"
 PIN = f"alice:{PASSWORD}"
 P11_KITS = {
     "0.24": Path("/usr/lib", f"{os.uname().machine}-linux-gnu"),
@@ -33,8 +34,8 @@ PYTHON_PKCS11 = Path(os.environ.get("KEYCLUSTER_PYTHON_PKCS11", INSTALLED.parent
 """A venv with python-pkcs11, and its source distribution."""
 
 
-def section(heading):
-    return PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+def section(heading, page=PAGE):
+    return page.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
 def scripts(heading):

@@ -1,0 +1,72 @@
+"""docs/hsm/key-store.md, with real members and a real region.
+
+Each machine is a directory and a loopback port. The test starts the members in systemd's place, and changes no owners.
+"""
+
+import re
+import subprocess
+from contextlib import ExitStack
+
+from tests.support.examples.pages import ROOT
+from tests.support.examples.transcripts import CLUSTER_ID, PASSWORD, follow_guide
+from tests.support.examples.warm_shell import warm_shell
+from tests.support.ports import free_address
+from tests.support.processes import start_node
+from tests.support.region.dev_region import dev_region
+
+PAGE = "hsm/key-store.md"
+START = "systemctl enable --now keycluster-hsm"
+
+
+class Reader:
+    """Types the page's commands, and answers their prompts."""
+
+    def __init__(self, home, variables, stack):
+        self._home, self._variables, self._stack = home, variables, stack
+        self.names = {f"hsm-{az}.example.net:7400": free_address() for az in "abc"} | {"/root": str(home)}
+        self._password = self._cluster = ""
+
+    def run(self, command, place):
+        machine = self._home / place.split()[-1]
+        machine.mkdir(exist_ok=True)
+        if command == START:
+            variables = {**self._variables, "KEYCLUSTER_ENVIRONMENT_FILE": str(machine / "environment")}
+            node = start_node(machine / "hsm.toml", is_hsm=True, log=machine / "log", env=variables)
+            self._stack.enter_context(node).wait_for_line("HSM node is up")
+        if command == START or command.startswith("cd /media/officer"):
+            return ""
+        names = {START: f"keycluster hsm run --config {machine}/hsm.toml", "/etc/keycluster-hsm/": f"{machine}/"}
+        names |= self.names
+        for shown, real in names.items():
+            command = command.replace(shown, real)
+        printed = self._type(re.sub(CLUSTER_ID, self._cluster, command))
+        if "hsm init" in command:
+            self._password, self._cluster = (re.search(each, printed)[0] for each in (PASSWORD, CLUSTER_ID))
+        for shown, real in names.items():
+            printed = printed.replace(real, shown)
+        return printed
+
+    def _type(self, command):
+        done = subprocess.run(
+            ["bash", "-o", "pipefail", "-c", command],
+            input=self._password if "key-store create" in command else "a long passphrase",
+            cwd=self._home,
+            env=self._variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=120,
+            check=False,
+        )
+        assert done.returncode == 0, f"{command}\n{done.stdout}"
+        return done.stdout
+
+
+def test_a_tenant_gets_from_nothing_to_a_backed_up_key(tmp_path):
+    with dev_region(tmp_path / "region", "--nodes", "1") as region, warm_shell() as path, ExitStack() as stack:
+        variables = {"PATH": path, "HOME": str(tmp_path), "KEYCLUSTER_ENDPOINTS": str(region.endpoints_file)}
+        reader = Reader(tmp_path, variables, stack)
+        count = follow_guide(PAGE, reader.run)
+        assert f"These {count} commands" in (ROOT / "docs" / PAGE).read_text()
+        round_trip = "echo hello | keycluster data encrypt --key alias/payments | keycluster data decrypt"
+        assert reader.run(round_trip, "workstation") == "hello\n"

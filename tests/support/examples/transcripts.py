@@ -1,0 +1,39 @@
+"""Runs the `console` blocks of a guide, and compares each command's output with the page's.
+
+Ids, passwords, dates and spacing may differ. `…` stands for any text. `GUIDE_OUTPUT=rewrite` updates the page instead.
+"""
+
+import os
+import re
+
+from tests.support.examples.pages import ROOT
+
+STEP = re.compile(r"^(?:# on (.*)\n)?\$ ((?:.*\\\n)*.*)\n((?:(?!\$ |# on |```).*\n)*)", re.MULTILINE)
+CLUSTER_ID = r"cluster-[a-z2-7]{11}"
+PASSWORD = r"\b[a-z2-7]{32}\b"
+VARYING = rf"{CLUSTER_ID}|{PASSWORD}|\d{{4}}-\d\d-\d\d \d\d:[\d:]+|(?:\d+ )?\b[0-9a-f][0-9a-f:-]{{11,}}"
+
+
+def follow_guide(name, run, *, steps=None):
+    """Calls `run(command, place)`, which returns the output, for the first `steps` commands. Returns their number."""
+    path, place, count = ROOT / "docs" / name, None, 0
+    rewrites = os.environ.get("GUIDE_OUTPUT") == "rewrite"
+
+    def step(match):
+        nonlocal place, count
+        place, count, shown = match[1] or place, count + 1, match[3]
+        printed = run(match[2].replace("\\\n", " "), place)
+        if re.fullmatch(".*".join(re.escape(_masked(part)) for part in shown.split("…")), _masked(printed)):
+            return match[0]
+        assert rewrites, f"{name}: `{match[2]}` printed:\n{printed}"
+        return match[0].removesuffix(shown) + printed
+
+    page = STEP.sub(step, path.read_text(), count=steps or 0)
+    assert count
+    if rewrites:
+        path.write_text(page)
+    return count
+
+
+def _masked(text):
+    return " ".join(re.sub(VARYING, "#", text).split())
