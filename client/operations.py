@@ -1053,12 +1053,20 @@ class Operations(Calls):
         policy: str,
         principal_filter: str | None = None,
         calls: Sequence[access.RecordedCall] | None = None,
+        with_alias: str | None = None,
+        without_alias: str | None = None,
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.PreviewKeyPolicyResponse:
         """Reports who would gain or lose access under a new key policy (paginated)."""
         request = access.PreviewKeyPolicyRequest(
-            key_id=key_id, policy=policy, principal_filter=principal_filter, calls=members(calls), marker=marker
+            key_id=key_id,
+            policy=policy,
+            principal_filter=principal_filter,
+            calls=members(calls),
+            with_alias=with_alias,
+            without_alias=without_alias,
+            marker=marker,
         )
         return await self._call(_PREVIEW_KEY_POLICY, request, timeout)
 

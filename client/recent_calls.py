@@ -1,4 +1,4 @@
-"""Checks a key's recent calls, from the audit trail, against a new key policy.
+"""Checks a key's recent calls, from the audit trail, against a new key policy or the move of an alias.
 
 Each distinct caller and action is checked, so a busy caller can't crowd out a rare one. A caller's calls may differ in
 encryption context, address and time, so they pass only if the policy can't deny them whatever these are.
@@ -6,9 +6,10 @@ encryption context, address and time, so they pass only if the policy can't deny
 
 import json
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
@@ -29,10 +30,25 @@ SECONDS_DEFAULT: Final = 20.0
 CALLS_PER_REQUEST: Final = 50
 """An encryption context has up to 10 KiB in a record, so a request stays below the size of a frame."""
 _IN_CONTEXT: Final = ("Encrypt", "Decrypt", "ReEncrypt", "GenerateDataKey")
+_OF_OLD_DATA: Final = ("kms:Decrypt", "kms:ReEncryptFrom", "kms:Verify", "kms:Decapsulate")
+_USES: Final = (
+    *_OF_OLD_DATA,
+    "kms:Encrypt",
+    "kms:ReEncrypt",
+    "kms:Generate",
+    "kms:Sign",
+    "kms:Derive",
+    "kms:Encaps",
+    "kms:GetPublic",
+)
+"""The prefixes of the actions that read what a key has produced, and of all cryptographic actions."""
+
+_Decide = Callable[[list[access.RecordedCall]], Awaitable[list[ActionAccess]]]
+"""Returns each call's decisions before and after a change."""
 
 
 class AffectedCalls(Shape, frozen=True, kw_only=True):
-    """One principal's recent calls of one action that a new policy would deny, or might."""
+    """One principal's recent calls of one action that a change would deny, or might."""
 
     principal: str
     action: str
@@ -43,6 +59,8 @@ class AffectedCalls(Shape, frozen=True, kw_only=True):
     """`conditional` if it depends on values that may differ between the calls, or that audit records don't show."""
     is_last_denied: bool = False
     """Whether the last call would be denied, with its recorded values."""
+    key_arn: str = ""
+    """For the move of an alias, the key on which the calls would be denied."""
 
 
 class RecentCalls(Shape, frozen=True, kw_only=True):
@@ -77,12 +95,55 @@ async def recent_calls(
 
     The search of the trail and the decisions each stop after `seconds`.
     """
+    return await _checked(client, key_arn, {"": partial(_decide, client, key_arn, policy)}, seconds)
+
+
+async def calls_after_alias_move(
+    client: KeyClient, alias: str, *, old_arn: str, new_arn: str, seconds: float = SECONDS_DEFAULT
+) -> RecentCalls:
+    """Finds the old key's recent uses that would be denied, or might, once `alias` names the new key.
+
+    Every use is checked against the new key, because a Decrypt follows its ciphertext there without naming the alias.
+    Reads of old data are also checked against the old key, since a policy may depend on its aliases.
+    """
+    try:
+        policies = {arn: (await client.get_key_policy(key_id=arn)).policy or "" for arn in (old_arn, new_arn)}
+    except KmsError as error:
+        return RecentCalls(unavailable=error.message or error.code)
+
+    async def compare(arn: str, actions: tuple[str, ...], calls: list[access.RecordedCall]) -> list[ActionAccess]:
+        before = await _decide(client, old_arn, policies[old_arn], calls)
+        gained, lost = (alias, None) if arn == new_arn else (None, alias)
+        after = await _decide(client, arn, policies[arn], calls, with_alias=gained, without_alias=lost)
+        return [
+            _moved(was, will) if will.actions[0].startswith(actions) else was
+            for was, will in zip(before, after, strict=True)
+        ]
+
+    checks = {new_arn: partial(compare, new_arn, _USES), old_arn: partial(compare, old_arn, _OF_OLD_DATA)}
+    return await _checked(client, old_arn, checks, seconds, actions=_USES)
+
+
+def _moved(was: ActionAccess, will: ActionAccess) -> ActionAccess:
+    """Joins one call's decisions on two keys. Their statements differ, so only the conditions' texts are compared."""
+    old, new = ({(each.effect, each.text) for each in one.decision.conditions} for one in (was, will))
+    is_listed = not was.decision.has_more_conditions and not will.decision.has_more_conditions
+    return replace(will, previous=was.decision, is_unchanged=old == new and is_listed)
+
+
+async def _checked(
+    client: KeyClient, key_arn: str, checks: Mapping[str, _Decide], seconds: float, *, actions: tuple[str, ...] = ("",)
+) -> RecentCalls:
+    """Runs each check on the key's recent calls whose action has one of these prefixes. `checks` is by `key_arn`."""
     start = time.time() - DAYS * 86_400
     request = LookupEventsRequest(key=key_arn, result="success", start_time=start, group_by_caller=True)
     try:
         found = await search_trail(lambda _node: client, request, seconds=seconds)
-        groups = _by_action(found.callers, key_arn)
-        affected, done = await _affected(client, key_arn, policy, groups, seconds)
+        groups = [each for each in _by_action(found.callers, key_arn) if each.last_call.action_name.startswith(actions)]
+        affected, done = list[AffectedCalls](), len(groups)
+        for arn, decide in checks.items():
+            denied, done = await _affected(decide, groups[:done], seconds / len(checks))
+            affected += (replace(each, key_arn=arn) for each in denied)
     except KmsError as error:
         return RecentCalls(unavailable=error.message or error.code)
     omissions = found.omissions
@@ -96,7 +157,7 @@ async def recent_calls(
         checked=sum(group.count for group in groups[:done]),
         since=found.last.searched_until or found.last.trail_start or start,
         omissions=tuple(omissions),
-        affected=affected,
+        affected=tuple(affected),
     )
 
 
@@ -112,17 +173,15 @@ def _by_action(callers: Iterable[CallerEvents], key_arn: str) -> list[_Calls]:
     return list(groups.values())
 
 
-async def _affected(
-    client: KeyClient, key_arn: str, policy: str, groups: Sequence[_Calls], seconds: float
-) -> tuple[tuple[AffectedCalls, ...], int]:
+async def _affected(decide: _Decide, groups: Sequence[_Calls], seconds: float) -> tuple[tuple[AffectedCalls, ...], int]:
     """Also returns the number of groups that were decided in time."""
     affected: dict[tuple[str, str, AccessDecision], AffectedCalls] = {}
     done, deadline = 0, anyio.current_time() + seconds
     while done < len(groups) and (not done or anyio.current_time() < deadline):
         batch = groups[done : done + CALLS_PER_REQUEST]
-        results = await _decide(client, key_arn, policy, [group.any_call for group in batch])
+        results = await decide([group.any_call for group in batch])
         worse = [(group, result) for group, result in zip(batch, results, strict=True) if _is_worse(result)]
-        of_last = await _decide(client, key_arn, policy, [group.last_call for group, _ in worse])
+        of_last = await decide([group.last_call for group, _ in worse])
         for (group, result), last in zip(worse, of_last, strict=True):
             at = (group.last.principal or group.last_call.account, group.last_call.action_name, result.decision)
             known = affected.get(at) or AffectedCalls(
@@ -139,10 +198,24 @@ async def _affected(
     return tuple(affected.values()), done
 
 
-async def _decide(client: KeyClient, key_arn: str, policy: str, calls: list[access.RecordedCall]) -> list[ActionAccess]:
+async def _decide(
+    client: KeyClient,
+    key_arn: str,
+    policy: str,
+    calls: list[access.RecordedCall],
+    *,
+    with_alias: str | None = None,
+    without_alias: str | None = None,
+) -> list[ActionAccess]:
     decided: list[ActionAccess] = []
     while len(decided) < len(calls):
-        response = await client.preview_key_policy(key_id=key_arn, policy=policy, calls=calls[len(decided) :])
+        response = await client.preview_key_policy(
+            key_id=key_arn,
+            policy=policy,
+            calls=calls[len(decided) :],
+            with_alias=with_alias,
+            without_alias=without_alias,
+        )
         if response.error is not None:
             raise MalformedPolicyDocumentException(response.error.message)
         decided += response.calls

@@ -1037,6 +1037,8 @@ class SyncOperations(BlockingMethods[Operations]):
         policy: str,
         principal_filter: str | None = None,
         calls: Sequence[access.RecordedCall] | None = None,
+        with_alias: str | None = None,
+        without_alias: str | None = None,
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.PreviewKeyPolicyResponse:
@@ -1047,6 +1049,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 policy=policy,
                 principal_filter=principal_filter,
                 calls=calls,
+                with_alias=with_alias,
+                without_alias=without_alias,
                 marker=marker,
                 timeout=timeout,
             ),

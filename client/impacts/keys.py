@@ -1,13 +1,18 @@
 """The impact of destructive steps on keys, aliases, grants and key stores. `key` is an id or an ARN."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from keycluster.client import errors, last_use
 from keycluster.client.command_lines import command
 from keycluster.client.impacts import PERMANENT, Impact, restoring, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
+from keycluster.client.recent_calls import RecentCalls, calls_after_alias_move
+from keycluster.cluster.wire.access import DENIED
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
+
+CALLERS_SHOWN_MAX: Final = 20
 
 
 async def _described(client: KeyClient, key: str) -> KeyMetadata | None:
@@ -48,7 +53,7 @@ async def schedule_deletion(client: KeyClient, key: str) -> Impact:
         effect="The key stops working immediately. After the waiting period it is destroyed, and nothing that it has "
         "encrypted can be decrypted again.",
         last_use=await last_use.of_key(client, key),
-        undo="Cancel the deletion within the waiting period, and then enable the key.",
+        undo="Cancel the deletion within the waiting period. That leaves the key disabled, until you enable it.",
         undo_command=command("key cancel-deletion", key),
         risks=_other_regions(metadata),
         state=metadata and metadata.key_state,
@@ -104,8 +109,8 @@ async def untag(client: KeyClient, key: str, names: Sequence[str]) -> Impact:
     )
 
 
-async def change_alias(client: KeyClient, alias: str, *, to: str | None) -> Impact:
-    """Describes moving an alias to another key or, if `to` is None, deleting it."""
+async def change_alias(client: KeyClient, alias: str, *, to: str | None, checks_callers: bool = True) -> Impact:
+    """Describes moving an alias to another key or, if `to` is None, deleting it. Checking the callers takes seconds."""
     metadata = await _described(client, alias)
     key, verb = metadata and metadata.key_id, "create" if to is None else "update"
     effect = f"Requests that name {alias} fail. The key itself stays."
@@ -116,6 +121,14 @@ async def change_alias(client: KeyClient, alias: str, *, to: str | None) -> Impa
         )
         if (new := await _described(client, to)) and not new.enabled:
             risks = (f"Key {to} is in the state {new.key_state}, so requests that name the alias will fail.",)
+        if checks_callers:
+            calls = RecentCalls(unavailable="that needs kms:DescribeKey on both keys")
+            if metadata and metadata.arn and new and new.arn:
+                calls = await calls_after_alias_move(client, alias, old_arn=metadata.arn, new_arn=new.arn)
+            if calls.unavailable is None:
+                checked = f"The audit trail's recent uses of the old key ({calls.checked:,}) were checked."
+                effect = " ".join((effect, checked, *calls.omissions))
+            risks += tuple(_denied_callers(calls, old_arn=metadata and metadata.arn))
     return Impact(
         target=f"{alias}, which names key {key}" if key else alias,
         effect=effect,
@@ -125,6 +138,25 @@ async def change_alias(client: KeyClient, alias: str, *, to: str | None) -> Impa
         risks=risks,
         state=key,
     )
+
+
+def _denied_callers(calls: RecentCalls, *, old_arn: str | None) -> Iterator[str]:
+    """Yields a warning for each caller that the move of an alias cuts off, and one if calls weren't checked.
+
+    They have no counts or times, because the console asks for another confirmation whenever the warnings change.
+    """
+    if calls.unavailable is not None:
+        yield f"Callers' permissions on the new key weren't checked: {calls.unavailable.rstrip('.')}."
+    if calls.omissions:
+        yield "Some recent calls weren't checked, so further callers may be denied."
+    warnings = set()
+    for each in calls.affected:
+        verb = "would" if each.decision.access == DENIED else "might"
+        key = "the old key, once it lacks the alias" if each.key_arn == old_arn else "the new key"
+        warnings.add(f"{each.principal} {verb} be denied {each.action} on {key}.")
+    yield from sorted(warnings)[:CALLERS_SHOWN_MAX]
+    if len(warnings) > CALLERS_SHOWN_MAX:
+        yield "Further callers would or might be denied. `keycluster key access` lists who can use each key."
 
 
 async def revoke_grant(client: KeyClient, key: str, grant_id: str) -> Impact:
@@ -166,7 +198,7 @@ def _creation_of(grant: GrantListEntry, key: str) -> str:
 
 
 async def disconnect_store(client: KeyClient, store_id: str) -> Impact:
-    await if_allowed(client.describe_custom_key_stores(custom_key_store_id=store_id))
+    stores = await if_allowed(client.describe_custom_key_stores(custom_key_store_id=store_id))
     found = await if_allowed(
         client.search_keys(custom_key_store_id=store_id, brief=True, include_last_use=True, limit=1_000)
     )
@@ -179,7 +211,7 @@ async def disconnect_store(client: KeyClient, store_id: str) -> Impact:
             elif key.last_use.timestamp:
                 name = key.aliases[0] if key.aliases else key.key_id
                 uses.append(last_use.LastUse(f"{key.last_use.operation} with {name}", key.last_use.timestamp))
-    return Impact(
+    impact = Impact(
         target=f"key store {store_id}",
         effect="All keys in the key store become unavailable immediately.",
         last_use=last_use.latest(uses, otherwise="None, among the keys that you may describe"),
@@ -187,6 +219,10 @@ async def disconnect_store(client: KeyClient, store_id: str) -> Impact:
         undo="Connect the key store.",
         undo_command=command("key-store connect", store_id),
     )
+    is_change = (
+        any(each.connection_state != "DISCONNECTED" for each in stores.custom_key_stores or ()) if stores else None
+    )
+    return reversible(impact, is_change=is_change, needs="kms:DescribeCustomKeyStores")
 
 
 async def delete_store(client: KeyClient, store_id: str) -> Impact:

@@ -249,6 +249,9 @@ class PreviewKeyPolicyRequest(Shape, frozen=True, kw_only=True):
     """Selects the principals whose ARN contains this string, ignoring case."""
     calls: Annotated[tuple[RecordedCall, ...], Length(1, 100)] | None = None
     """Requests to decide under both policies. The response then has `calls` instead of `changes`."""
+    with_alias: Annotated[str, Length(1, 256)] | None = None
+    without_alias: Annotated[str, Length(1, 256)] | None = None
+    """Both policies are evaluated as if the key had the first of these aliases, and lacked the second."""
     marker: ReferenceText | None = None
     """The previous response's `next_marker`."""
 

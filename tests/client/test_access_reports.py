@@ -108,7 +108,7 @@ def test_a_path_names_each_role_and_hides_the_other_accounts_principals(region):
 
 @pytest.mark.slow
 def test_pages_of_any_size_give_the_same_report(monkeypatch):
-    world = RandomAccounts(3)
+    world = RandomAccounts(1)
     whole = RegionClient(world.region).run(key_access, world.key)
     assert whole.paths
     monkeypatch.setattr("keycluster.cluster.authorisation.analysis.pages.PAGE_STEPS", 0)

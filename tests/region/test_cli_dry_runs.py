@@ -14,10 +14,12 @@ from keycluster.cli.main import main
 from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
 from keycluster.cli.parser import all_commands
 from keycluster.cli.tree import build_parser
+from keycluster.client.impacts import PERMANENT
 from tests.support.policy_region import allow, policy
 from tests.support.region.dev_region import dev_region
 from tests.support.region.shell import Shell
 from tests.support.token_issuer import URL, TokenIssuer, key_set
+from tests.support.waiting import wait_for
 
 VERBS = (
     "delet",
@@ -32,6 +34,7 @@ VERBS = (
     "zeroise",
 )
 
+MATERIAL = bytes(range(32))
 UNDOABLE = [
     ("key disable alias/app", "key describe alias/app --brief"),
     ("key disable-rotation alias/app", "key describe alias/app"),
@@ -52,12 +55,13 @@ UNDOABLE = [
     ("iam oidc-provider delete {issuer}", "iam oidc-provider list"),
     ("account organisation remove 123456789012", "account organisation list"),
     ("service remove objects", "iam role list"),
+    ("key schedule-deletion alias/disabled", "key describe alias/disabled --brief"),
+    ("key delete-material alias/imported", "key describe alias/imported --brief"),
+    ("grant retire alias/other {other_grant}", "grant list alias/other"),
+    ("key-store disconnect {store}", "key-store list"),
+    ("iam managed-policy set-default versioned v1", "iam managed-policy show versioned"),
 ]
 OTHERS = [
-    "key schedule-deletion alias/app",
-    "key delete-material alias/other",
-    "grant retire alias/other {other_grant}",
-    "key-store disconnect {store}",
     "key-store delete {store}",
     "iam user delete alice --all",
     "iam role delete app",
@@ -66,7 +70,6 @@ OTHERS = [
     "iam access-key delete {access_key} --user alice",
     "iam session revoke --role app",
     "iam issuer deregister {issuer}",
-    "iam managed-policy set-default shared v1",
     "node remove n1",
     "access-key deactivate {access_key}",
 ]
@@ -79,9 +82,16 @@ def scene(tmp_path_factory):
     with dev_region(directory, "--nodes", "1", "--hsm", "2") as region, ExitStack() as stack:
         client = stack.enter_context(SyncKeyClient(read_endpoints(region.endpoints_file), timeout=60))
         (directory / "keys.json").write_bytes(key_set(TokenIssuer()))
+        (directory / "material.bin").write_bytes(MATERIAL)
         for line in (
             "key create --alias alias/app --tag team=shop",
             "key create --alias alias/other",
+            "key create --alias alias/disabled",
+            "key disable alias/disabled",
+            "key create --alias alias/imported --origin external",
+            f"key import alias/imported {directory / 'material.bin'}",
+            "iam managed-policy create versioned --allow kms:Encrypt --on *",
+            "iam managed-policy update versioned --allow kms:Sign --on *",
             "key enable-rotation alias/app --days 100",
             "iam user create alice",
             "iam user create idle",
@@ -125,6 +135,7 @@ def scene(tmp_path_factory):
 def words(scene, tmp_path, monkeypatch):
     """Turns a line into arguments, in a directory with the key policy new.json, which makes a key public."""
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "material.bin").write_bytes(MATERIAL)
     (tmp_path / "new.json").write_text(policy(allow("kms:*", "123456789012"), allow("kms:Decrypt", "*")))
     return lambda line: [*line.format(**scene[1]).split(), "--dir", str(scene[0])]
 
@@ -179,6 +190,22 @@ def test_the_printed_command_undoes_the_step(line, listing, words, capfd, tmp_pa
     [undo] = (shlex.split(each) for each in notes.splitlines() if each.startswith("  keycluster "))
     Shell(capfd).says(*undo[1:])
     assert state() == before
+
+
+@pytest.mark.parametrize("line", [line for line in OTHERS if "issuer deregister" not in line])
+def test_no_other_step_promises_an_undo(line, words, capfd):
+    found = json.loads(Shell(capfd).says(*words(f"{line} --dry-run --json")))
+    assert (found["Undo"].startswith(PERMANENT), found["UndoCommand"]) == (True, None)
+
+
+def test_a_deregistered_issuer_can_be_registered_again(words, scene, capfd):
+    shell = Shell(capfd)
+    before = shell.says(*words("iam oidc-provider list"))
+    assert main(words("iam issuer deregister {issuer}")) == 0
+    assert "`keycluster iam issuer register`" in capfd.readouterr().err
+    shell.says(*words(f"iam issuer register {URL} --audience first --jwks {scene[0] / 'keys.json'}"))
+    assert URL in shell.says(*words("iam issuer list"))
+    assert shell.says(*words("iam oidc-provider list")) == before
 
 
 def test_an_undo_never_names_the_file_of_the_new_policy(words, capfd, tmp_path):
@@ -274,3 +301,38 @@ def test_keys_are_listed_by_last_use(words, capfd):
     assert aliases("--sort oldest-use")[-1] == ["alias/app"]
     assert aliases("--unused-days 1") == []
     assert "none since" in Shell(capfd).says(*words("key list --sort oldest-use --long"))
+
+
+def test_moving_an_alias_names_the_callers_that_it_cuts_off(words, capfd, tmp_path):
+    shell, blobs = Shell(capfd), {}
+    by_alias = {"ForAnyValue:StringEquals": {"kms:ResourceAliases": "alias/orders"}}
+    (tmp_path / "by-alias.json").write_text(policy(allow(["kms:Encrypt", "kms:Decrypt"], Condition=by_alias)))
+    for alias in ("alias/orders", "alias/next"):
+        shell.says(*words(f"key create --alias {alias}"))
+    policies = {
+        "by-key": "--allow kms:Encrypt,kms:Decrypt --on alias/orders",
+        "by-alias": "--document by-alias.json",
+        "anywhere": "--allow kms:Encrypt,kms:Decrypt --on *",
+    }
+    for user, options in policies.items():
+        shell.says(*words(f"iam user create {user}"))
+        shell.says(*words(f"iam policy put use --user {user} {options} --json"))
+        shell.says(*words(f"iam access-key create --user {user} --save {user}.endpoints"))
+        with SyncKeyClient(read_endpoints(tmp_path / f"{user}.endpoints")) as client:
+            blobs[user] = client.encrypt(key_id="alias/orders", plaintext=b"x").ciphertext_blob
+            client.decrypt(ciphertext_blob=blobs[user])
+
+    def preview():
+        return shell.says(*words("alias update alias/orders alias/next --dry-run"))
+
+    wait_for(lambda: "old key (6)" in preview())
+    assert sorted(re.findall(r"user/(\S+) \w+ be denied kms:(\w+) on the (\w+) key", preview())) == [
+        ("by-alias", "Decrypt", "old"),
+        ("by-key", "Decrypt", "new"),
+        ("by-key", "Encrypt", "new"),
+    ]
+    shell.says(*words("alias update alias/orders alias/next --json"))
+    with SyncKeyClient(read_endpoints(tmp_path / "by-alias.endpoints")) as client:
+        client.encrypt(key_id="alias/orders", plaintext=b"x")
+        with pytest.raises(errors.AccessDeniedException):
+            client.decrypt(ciphertext_blob=blobs["by-alias"])

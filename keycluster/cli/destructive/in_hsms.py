@@ -59,7 +59,7 @@ COMMANDS: Final = {
     "hsm remove": _Command(
         "member",
         "node",
-        "The member leaves the cluster, and destroys its keys.",
+        "The member leaves the cluster, and destroys its keys. Without --force, it keeps any that has no other copy.",
         f"{PERMANENT} A new member can join under another name.",
         officer.member_details,
     ),

@@ -79,7 +79,8 @@ async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
 
 
 async def _move_alias(client: KeyClient, options: _Options) -> Impact:
-    return await keys.change_alias(client, options.alias, to=await key_id_of(client, options.key))
+    key = await key_id_of(client, options.key)
+    return await keys.change_alias(client, options.alias, to=key, checks_callers=options.dry_run)
 
 
 async def _delete_holder(kind: str, client: KeyClient, options: _Options) -> Impact:
@@ -169,10 +170,10 @@ async def _deactivate_as_operator(client: KeyClient, options: _Options) -> Impac
         raise CommandFailed(f"the region has no access key {options.access_key_id}")
     return Impact(
         target=f"access key {key.access_key_id} of {key.principal or key.account}",
-        effect="No node accepts the access key any more.",
+        effect="No node accepts the access key or its sessions any more. A user's access key is deleted.",
         last_use=last_use.unknown(f"only account {key.account} can look it up, in its audit trail"),
         used="access key",
-        undo="Only a user's access key can be activated again, by its own account.",
+        undo=f"{PERMANENT} Its holder needs a new access key.",
         risks=("This is an operator's access key.",) if key.operator else (),
     )
 

@@ -111,6 +111,8 @@ def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest
     read = in_thread(call, "policy", Cost.ANALYSIS, partial(_read_proposal, request.policy, key, region))
     if isinstance(read, access.PolicyProblem):
         return access.PreviewKeyPolicyResponse(key_arn=key_arn(region, key.account, key.key_id), error=read)
+    aliases = dict.fromkeys((*key.aliases, request.with_alias))
+    key = replace(key, aliases=tuple(alias for alias in aliases if alias and alias != request.without_alias))
     load = partial(_load_preview, call, request, key, read, hides_tags=hides_tags)
     return _with_marker(call, key, *load_then_analyse(call, load))
 
