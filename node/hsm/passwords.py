@@ -24,7 +24,7 @@ class Passwords:
     def __init__(self, entropy: Entropy, helpers: Helpers) -> None:
         self._entropy = entropy
         self._helpers = helpers
-        self._turn = trio.Lock()  # Concurrent calls would only block their threads on `_ALONE`.
+        self._turn = trio.Lock()  # Concurrent calls would only block their threads on `ARGON2_LOCK`.
 
     async def hash(self, password: str) -> PasswordHash:
         """Hashes a new password with a fresh salt. Raises `HsmRefusal` if it is too short or too long."""

@@ -51,7 +51,6 @@ def refused(token: str, *, issuer: TokenIssuer = ISSUER) -> str:
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_token_of_every_algorithm_is_verified(algorithm: str) -> None:
-    """A single flipped bit in the signature is detected."""
     issuer = TokenIssuer(algorithm)
     token = issuer.token(issuer.claims(NOW))
     found = verified(token, issuer=issuer)
