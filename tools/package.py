@@ -54,7 +54,7 @@ def build(root: Path, *, wheels: Path, to: Path, revision: str) -> Path:
     for name in TEMPLATES:
         place = "lib/systemd/system" if name.endswith((".service", ".timer")) else "usr/share/doc/keycluster/examples"
         _write(root / place / name, template(name, program=PACKAGE_PROGRAM))
-    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
+    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "docs").rglob("*.svg")):
         _write(root / "usr/share/doc/keycluster" / page.relative_to(ROOT), page.read_text())
     for name in ("alerts.yml", "dashboard.json"):  # Not below doc/, which minimal systems don't install.
         _write(root / "usr/share/keycluster" / name, (ROOT / "monitoring" / name).read_text())
