@@ -11,6 +11,7 @@ import pytest
 
 from keycluster.cli.main import build_parser
 from keycluster.cli.old_spellings import RENAMED_COMMANDS
+from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks, has_place
 
 ROOT = Path(__file__).parent.parent
@@ -153,6 +154,15 @@ def test_no_command_block_for_operators_is_left_out() -> None:
         for heading, found in blocks("(?:sh|console|bash)", PAGES[name]).items():
             assert any(map(has_place, found)) == ((name, heading) in run), (name, heading)
             assert all(map(has_place, found)) != (heading in NOT_ON_THE_SITE.get(name, ())), (name, heading)
+
+
+def test_shown_output_must_be_printed_in_order() -> None:
+    page = "```sh\nrun\n```\n\n```text\nkey AKIAORYBGTBJJYIAYM7X  is …\n…\ndone\n```\n"
+    first = "key AKIAPIWVCN75UG4DRWLA is active\n"
+    check_shown_output(page, "run\n", f"{first}more\ndone\n")
+    for printed in (first, f"done\n{first}", f"{first}not done\n", "key None is active\ndone\n"):
+        with pytest.raises(AssertionError, match="the manual shows"):
+            check_shown_output(page, "run\n", printed)
 
 
 def test_index_lists_every_page() -> None:

@@ -14,6 +14,8 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parent.parent
 LINK: Final = re.compile(r"\[(?P<text>(?:[^\[\]]|\[\w+\])+)\]\((?P<path>[\w./-]+)(?:#[^)\s]*)?\)")
 SECTION: Final = re.compile(r"^- \*\*(.+?):\*\*(.*(?:\n  .*)*)", re.MULTILINE)
+OUTPUT_FENCE: Final = re.compile(r"^```(?:sh|python)\n(?:(?!```).*\n)*```\n\n```text$", re.MULTILINE)
+"""A command or program, up to the fence of its output, which would look like more commands without a title."""
 SETTINGS: Final = {
     "site_name": "Keycluster",
     # Without web fonts, the site needs no internet access.
@@ -42,8 +44,9 @@ def adapted(docs: Path, page: Path) -> str:
         path = str(target.relative_to(docs.parent))
         return f"`{path}`" if path.endswith(link["text"]) else f"{link['text']} (`{path}`)"
 
+    text = OUTPUT_FENCE.sub(r'\g<0> title="Output"', LINK.sub(replace, page.read_text()))
     # Python-Markdown doesn't recognise a fence with several words after it.
-    return re.sub(r"^```vector (.+)$", r'```text title="\1"', LINK.sub(replace, page.read_text()), flags=re.MULTILINE)
+    return re.sub(r"^```vector (.+)$", r'```text title="\1"', text, flags=re.MULTILINE)
 
 
 def build(docs: Path, output: Path) -> int:

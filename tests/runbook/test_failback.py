@@ -21,6 +21,7 @@ from keycluster.node.config import load_config
 from keycluster.node.links.supervisor import PING_EVERY_S
 from tests.support.region.machines import Machines
 from tests.support.region.standby_sites import create_identities
+from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, ROOT, blocks
 from tests.support.waiting import wait_for
 
@@ -84,6 +85,7 @@ class Site(Machines):
         )
         print(f"$ {script}{done.stdout}{done.stderr}")
         assert done.returncode == status
+        check_shown_output(PAGES["failback"], script, done.stdout)
         return done.stdout
 
 

@@ -13,6 +13,7 @@ import pytest
 from keycluster.cli import main as cli_main
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.support.region.standby_sites import ROUND_TRIP_S, StandbySites, applications
+from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks
 from tests.support.waiting import wait_for
 
@@ -41,6 +42,8 @@ def follow(sites, heading, number=0, *, on=None, main=MAIN, standby=STANDBY, sta
                 pytest.fail(line)
         print(f"$ {line}  [{time.monotonic() - began:.1f} s]\n{output}")
         shown += output
+    if status == 0:
+        check_shown_output(PAGES["sites"], BLOCKS[heading][number], shown)
     return shown
 
 

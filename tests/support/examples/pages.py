@@ -10,9 +10,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.examples.warm_shell import warm_shell
+from tests.support.shown_output import check_shown_output
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE_SECONDS_MAX = 60  # Covers all commands of a page; each starts a process.
+REFUSED = re.compile(r"^(keycluster .*?) +# refused.*$", re.MULTILINE)
+SEPARATOR = "(end of a block)"
 
 
 def beside_region(endpoints: Path, folder: Path) -> Path:
@@ -28,9 +31,9 @@ def run_page(name: str, folder: Path, *, programs_in: Mapping[str, str] | None =
 
     The region already runs, so commands that set up, test or start one are skipped. So are commands that need a tool
     which isn't installed; tools may also be in `folder`. A command with the comment `refused` must fail. `programs_in`
-    replaces the shell's environment for the programs.
+    replaces the shell's environment for the programs. Each block must print the output that the page shows below it.
     """
-    page = re.sub(r"^(keycluster .*?) +# refused.*$", r"if \1; then exit 9; fi", (ROOT / name).read_text(), flags=re.M)
+    page = (ROOT / name).read_text()
     blocks = re.findall(r"```(sh|python)\n(.*?)```", page, re.DOTALL)
     commands = [
         text
@@ -43,13 +46,25 @@ def run_page(name: str, folder: Path, *, programs_in: Mapping[str, str] | None =
     assert programs
     with warm_shell() as path:
         here = {**os.environ, "PATH": f"{folder}{os.pathsep}{path}", "AWS_EC2_METADATA_DISABLED": "true"}
-        printed = _run(["bash", "-euo", "pipefail", "-c", "\n".join(commands)], folder, here)
-    return printed + "".join(_run([sys.executable, "-c", one], folder, programs_in or here) for one in programs)
+        script = REFUSED.sub(r"if \1; then exit 9; fi", f"printf '{SEPARATOR}'\n".join(commands))
+        outputs = _run(["bash", "-euo", "pipefail", "-c", script], folder, here).split(SEPARATOR)
+    outputs += [_run([sys.executable, "-c", one], folder, programs_in or here) for one in programs]
+    for block, printed in zip(commands + programs, outputs, strict=True):
+        check_shown_output(page, block, printed)
+    return "".join(outputs)
 
 
 def _run(command: list[str], folder: Path, environment: Mapping[str, str]) -> str:
+    """Returns standard output and standard error together, as a terminal shows them."""
     done = subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PAGE_SECONDS_MAX, check=False
+        command,
+        cwd=folder,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=PAGE_SECONDS_MAX,
+        check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout
     return done.stdout

@@ -17,6 +17,7 @@ from typing import Any
 
 from tests.support.integrations.minio import PASSWORD, USER
 from tests.support.programs import program
+from tests.support.shown_output import check_shown_output
 from tests.support.site.machine import HOSTS, NETWORK, Machine, Typed
 from tests.support.site.page import PAGES, SHARE, TOKEN, blocks, has_place, masked
 from tests.support.waiting import wait_for
@@ -64,7 +65,7 @@ REMEMBER = '\nprintf %s "${KEYCLUSTER_ENDPOINTS-}" > /run/endpoints'
 
 
 class Section:
-    """The blocks under a heading that run on the site. Calling it runs the next one, and prints it with its output."""
+    """The blocks under a heading that run on the site. Calling it runs the next, and prints and checks its output."""
 
     def __init__(self, page: str, heading: str) -> None:
         self.left = list(filter(has_place, blocks("sh", PAGES[page])[heading]))
@@ -74,7 +75,9 @@ class Section:
     def __call__(self, machine: Machine, typed: Typed = (), **variables: str) -> str:
         __tracebackhide__ = True  # pytest would show the arguments, including typed secrets.
         self._block = self.left.pop(0)
-        return self.again(machine, typed, **variables)
+        shown = self.again(machine, typed, **variables)
+        check_shown_output(self._page, self._block, masked(shown))
+        return shown
 
     def again(self, machine: Machine, typed: Typed = (), **variables: str) -> str:
         """Runs the last block once more. It gets only variables that it names, and that the page explains."""
