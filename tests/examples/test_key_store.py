@@ -8,11 +8,12 @@ import subprocess
 from contextlib import ExitStack
 
 from tests.support.examples.pages import ROOT
-from tests.support.examples.transcripts import CLUSTER_ID, PASSWORD, follow_guide
+from tests.support.examples.transcripts import follow_guide
 from tests.support.examples.warm_shell import warm_shell
 from tests.support.ports import free_address
 from tests.support.processes import start_node
 from tests.support.region.dev_region import dev_region
+from tests.support.shown_output import CLUSTER_ID, PASSWORD
 
 PAGE = "hsm/key-store.md"
 START = "systemctl enable --now keycluster-hsm"

@@ -7,26 +7,26 @@ To show output that the tests' run doesn't produce, put a sentence between the t
 
 import re
 
-EXAMPLE_VALUES = {
-    "<key id>": r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b",
-    "<access key id>": r"\bA[KS]IA[A-Z2-7]{16}\b",
-    "<id>": r"\b[0-9a-f]{12,}\b",
-    "<time>": r"\b\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d",
-}
+CLUSTER_ID = r"cluster-[a-z2-7]{11}"
+PASSWORD = r"\b[a-z2-7]{32}\b"
+ACCESS_KEY_ID = r"\bA[KS]IA[A-Z2-7]{16}\b"
+TIME = r"\d{4}-\d\d-\d\d[ T]\d\d:[\d:]+"
+VARYING = rf"{ACCESS_KEY_ID}|{CLUSTER_ID}|{PASSWORD}|{TIME}|(?:\d+ )?\b[0-9a-f][0-9a-f:-]{{11,}}"
 
 
 def check_shown_output(page: str, block: str, printed: str) -> None:
     """Fails unless `printed` has the lines that the page shows below this block. A failure quotes `printed`."""
     shown = re.search(rf"```\w+\n{re.escape(block)}```\n\n```text\n(.*?)```", page, re.DOTALL)
-    remaining = map(_normalised, printed.splitlines())
+    remaining = iter(printed.splitlines())
     for line in shown[1].splitlines() if shown else ():
         if line.strip(" …"):
-            pattern = ".*".join(re.escape(part.strip()) for part in _normalised(line).split("…"))
-            is_printed = any(re.fullmatch(pattern, one) for one in remaining)
+            is_printed = any(matches(line, one) for one in remaining)
             assert is_printed, f"the manual shows\n{line}\nbelow\n{block}but the output is\n{printed}"
 
 
-def _normalised(line: str) -> str:
-    for placeholder, pattern in EXAMPLE_VALUES.items():
-        line = re.sub(pattern, placeholder, line)
-    return " ".join(line.split())
+def matches(shown: str, printed: str) -> bool:
+    return bool(re.fullmatch(".*".join(re.escape(_masked(part)) for part in shown.split("…")), _masked(printed)))
+
+
+def _masked(text):
+    return " ".join(re.sub(VARYING, "#", text).split())

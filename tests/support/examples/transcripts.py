@@ -7,11 +7,9 @@ import os
 import re
 
 from tests.support.examples.pages import ROOT
+from tests.support.shown_output import matches
 
 STEP = re.compile(r"^(?:# on (.*)\n)?\$ ((?:.*\\\n)*.*)\n((?:(?!\$ |# on |```).*\n)*)", re.MULTILINE)
-CLUSTER_ID = r"cluster-[a-z2-7]{11}"
-PASSWORD = r"\b[a-z2-7]{32}\b"
-VARYING = rf"{CLUSTER_ID}|{PASSWORD}|\d{{4}}-\d\d-\d\d \d\d:[\d:]+|(?:\d+ )?\b[0-9a-f][0-9a-f:-]{{11,}}"
 
 
 def follow_guide(name, run, *, steps=None):
@@ -23,7 +21,7 @@ def follow_guide(name, run, *, steps=None):
         nonlocal place, count
         place, count, shown = match[1] or place, count + 1, match[3]
         printed = run(match[2].replace("\\\n", " "), place)
-        if re.fullmatch(".*".join(re.escape(_masked(part)) for part in shown.split("…")), _masked(printed)):
+        if matches(shown, printed):
             return match[0]
         assert rewrites, f"{name}: `{match[2]}` printed:\n{printed}"
         return match[0].removesuffix(shown) + printed
@@ -33,7 +31,3 @@ def follow_guide(name, run, *, steps=None):
     if rewrites:
         path.write_text(page)
     return count
-
-
-def _masked(text):
-    return " ".join(re.sub(VARYING, "#", text).split())

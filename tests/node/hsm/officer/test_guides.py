@@ -11,10 +11,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from keycluster.cli.main import main
-from tests.support.examples.transcripts import PASSWORD, follow_guide
+from tests.support.examples.transcripts import follow_guide
 from tests.support.node.hsm.custody import require_two_of_three
 from tests.support.node.hsm.desk import PASSPHRASE, Desk
 from tests.support.node.hsm.kmip.kmip_cluster import in_thread, kmip_cluster
+from tests.support.shown_output import PASSWORD
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 READERS_CA = """
