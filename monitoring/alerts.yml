@@ -313,7 +313,18 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has used over half of its encryption budget for {{ $value }} keys"}
 
-      # The cluster couldn't be restored, or only to an old state. A cluster without a recovery key has opted out.
+      # The cluster couldn't be restored, or only to an old state.
+      - alert: KeyclusterHsmKeysWithoutBackup
+        # A busy cluster always has keys that await the next automatic backup.
+        expr: max by (job) (keycluster_hsm_keys_without_backup unless keycluster_hsm_automatic_backup_failing == 0) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} has {{ $value }} keys that aren't known to be in a backup"}
+      - alert: KeyclusterHsmBackupFails
+        expr: keycluster_hsm_automatic_backup_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't store its automatic backups"}
       - alert: KeyclusterHsmNoBackup
         expr: max by (job) (keycluster_hsm_recovery_key) == 1 unless max by (job) (keycluster_hsm_backup_age_seconds)
         for: 1h

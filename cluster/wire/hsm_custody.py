@@ -10,6 +10,8 @@ from keycluster.cluster.wire.hsm_facts import Fact
 
 RECORD_NAME: Final = b"cluster"
 """The name of the only `RECOVERY_KEY` record, and of the only `QUORUM` record."""
+KEEP_DAYS_MAX: Final = 3_650
+PLACE_CHARS_MAX: Final = 512
 
 _OFFICER: Final = (HsmRole.OFFICER,)
 
@@ -69,6 +71,43 @@ class BackupPart(HsmMessage, frozen=True, gc=False):
         return f"BackupPart({len(self.content)} bytes)"
 
 
+class ConfirmBackup(HsmRequest, frozen=True, gc=False):
+    """Reports that a backup from this member is verified and on disk. The response is a `Done`. Link version 4."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    backup_id: Nonce
+
+
+class SetBackupStore(HsmRequest, frozen=True, gc=False):
+    """Turns automatic backups on or off. The response is a `Spread`. Link version 4."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    place: Annotated[str, Meta(max_length=PLACE_CHARS_MAX)]
+    """An absolute path or `s3://BUCKET[/PREFIX]`. Empty for off."""
+    keep_days: Annotated[int, Meta(ge=1, le=KEEP_DAYS_MAX)] = KEEP_DAYS_MAX
+
+
+class BackupState(HsmMessage, frozen=True, gc=False):
+    """The backups of one member's keys. Link version 4."""
+
+    keys_without_backup: int
+    exposed_keys: int
+    """The key store keys that still encrypt with material from before the last rotation."""
+    place: str
+    keep_days: int
+    trouble: str
+    """The reason why automatic backups fail. Empty if they work, or are off."""
+    warning: str
+    last_s: int
+    """The time of the last backup of either kind, in seconds since 1970, or 0."""
+
+    @property
+    def is_automatic(self) -> bool:
+        return bool(self.place) and not self.trouble
+
+
 # Quorum approval
 
 
@@ -123,6 +162,8 @@ CUSTODY_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     SetRecoveryKey: Spread,
     BeginBackup: BackupBegun,
     ReadBackup: BackupPart,
+    ConfirmBackup: Done,
+    SetBackupStore: Spread,
     SetQuorum: Spread,
     ReadCustody: Custody,
     RequestChallenge: Challenges,

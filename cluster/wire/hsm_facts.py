@@ -24,6 +24,8 @@ MEMBERS_EVER_MAX: Final = 1_000
 """The maximum including removed members: each `Facts` response carries all their records in one frame of 1 MiB."""
 FACT_BYTES_MAX: Final = 65_536
 FACT_VERSION_MAX: Final = 2**63 - 1
+SESSION_KEY_TOMBSTONE: Final = b"session"
+"""The content of a session key's `OBJECT_DELETED` record, which causes no backup. Other tombstones are empty."""
 
 
 class FactKind(IntEnum):

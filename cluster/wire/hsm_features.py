@@ -29,5 +29,7 @@ USER_OPTIONS: Final = LinkFeature(3, "The officer can turn options on and off fo
 EXTRACTABLE_KEY_PAIRS: Final = LinkFeature(3, "A KMIP client's certificate can make its new key pairs extractable.")
 ROTATION: Final = LinkFeature(3, "The officer can replace the tenant's CA and the masking keys.")
 
+AUTOMATIC_BACKUPS: Final = LinkFeature(4, "Members store backups themselves, and count the keys that no backup has.")
+HELD_MATERIAL: Final = LinkFeature(4, "A key's new material after a rotation encrypts only once a backup has it.")
 RESTRICTION_RECORDS: Final = LinkFeature(4, "A restriction has its own record, which a later grant must lift.")
 SUSPENSION: Final = LinkFeature(4, "A member that was removed while it was unreachable keeps its keys for the officer.")

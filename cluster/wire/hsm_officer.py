@@ -19,7 +19,7 @@ from keycluster.cluster.wire.hsm import (
     UserName,
 )
 from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
-from keycluster.cluster.wire.hsm_custody import CUSTODY_ANSWERS
+from keycluster.cluster.wire.hsm_custody import CUSTODY_ANSWERS, BackupState
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_rotation import ROTATION_ANSWERS, NextCa
 
@@ -129,6 +129,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     """The member's clock, in nanoseconds since 1970. 0 before link version 4."""
     client_expiries_s: dict[str, int] = field(default_factory=dict)
     """The earliest effective expiry of an unrevoked certificate, by `ClientKind`. Link version 4."""
+    backups: BackupState | None = None
+    """None before link version 4."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
@@ -377,6 +379,10 @@ class Health(HsmMessage, frozen=True, gc=False):
     counts: Annotated[
         dict[Annotated[str, Meta(max_length=64)], Annotated[int, Meta(ge=0, le=2**31 - 1)]], Meta(max_length=64)
     ]
+    keys_without_backup: Annotated[int, Meta(ge=0, le=2**31 - 1)] | None = None
+    """None before link version 4."""
+    has_automatic_backups: bool = False
+    """Whether they are on, and work."""
 
 
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {

@@ -60,6 +60,7 @@ _ARGUMENTS: Final = {
     "hsm restore": [f"hsm.backup --config hsm.toml {_OFFICER}"],
     "hsm backup new-key": [f"{_OFFICER} --shares 3/5"],
     "hsm backup create": [f"hsm.backup {_OFFICER}"],
+    "hsm backup enable": [f"s3://vault/hsm {_OFFICER}"],
     "hsm backup verify": ["hsm.backup --decrypt"],
     "hsm user create": [f"web {_OFFICER}"],
     "hsm user credentials": [f"web {_OFFICER} --out web.toml"],

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster.environment import ByteStream, Clock
 from keycluster.cluster.invariant import require
@@ -148,7 +149,7 @@ class CommandHandler:
             DeleteKey: lambda client, request, _: keys.delete(request, is_officer=client.role is HsmRole.OFFICER),
             ListKeys: self._list_keys,
             GenerateRandom: self._generate_random,
-            ReadStatus: lambda _client, _request, _: members.status(users.status(), now=clock.wall()),
+            ReadStatus: self._read_status,
             SetPassword: lambda _client, request, _: access.set_password(request.user, request.password),
             DeleteUser: lambda client, request, _: access.delete_user(request.user, officer=client),
             RecordCertificate: lambda _client, request, _: access.record(request.certificate),
@@ -164,7 +165,7 @@ class CommandHandler:
             ShareEncryptions: lambda _client, request, _: encryptions.share(request),
             WhoIsLoggedIn: self._who_is_logged_in,
             ReadMembers: lambda _client, request, _: members.read_members(request),
-            ReadHealth: lambda _client, _request, _: members.health(),
+            ReadHealth: self._read_health,
             ReadAccessRecords: lambda _client, request, _: members.read_access_records(request),
             RelayAccessRecords: lambda _client, request, _: members.take_relayed(request),
         }
@@ -331,6 +332,14 @@ class CommandHandler:
     async def _change_password(self, client: ClientSession, request: ChangePassword, _request_id: bytes) -> HsmMessage:
         users = self._applications.users if client.is_application else self._users
         return await users.change_password(client, request.password)
+
+    async def _read_status(self, _client: ClientSession, _request: ReadStatus, _request_id: bytes) -> HsmMessage:
+        status = await self._members.status(self._users.status(), now=self._clock.wall())
+        return replace(status, backups=self._custody.backup_state())
+
+    async def _read_health(self, _client: ClientSession, _request: ReadHealth, _request_id: bytes) -> HsmMessage:
+        health, state = await self._members.health(), self._custody.backup_state()
+        return replace(health, keys_without_backup=state.keys_without_backup, has_automatic_backups=state.is_automatic)
 
     async def _list_keys(self, _client: ClientSession, request: ListKeys, _request_id: bytes) -> HsmMessage:
         return self._keys.names(request)

@@ -23,6 +23,7 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
+from keycluster.node.hsm.fresh_material import HELD, released
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -114,7 +115,8 @@ class TenantKeys:
 
     def _describe(self, key: bytes) -> KeyDescribed:
         facts = self._sharing.keys[key]
-        first = min((content_of(fact, KeyFact) for fact in facts.values()), key=lambda content: content.made_at)
+        contents = (content_of(fact, KeyFact) for fact in facts.values())
+        first = min(contents, key=lambda content: (content.request_id == HELD, content.made_at))
         states = [self._sharing.store.keys[material] for material in facts]
         is_safe = any(len(state.azs) >= AZS_MIN for state in states)
         return KeyDescribed(key, first.made_at, first.request_id, sum(state.used for state in states), is_safe)
@@ -149,7 +151,7 @@ class TenantKeys:
                 raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
             raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here", is_revoked=is_deleted)
         if isinstance(request, Encrypt):
-            if request.key == KMIP_KEY or len(facts) > 1:
+            if request.key == KMIP_KEY or self._sharing.chain.generation:
                 facts = self._unexposed(request.key, facts)
             material = await self._encrypting(request.key, facts)
             return Use(material, True, request.content, request.aad)
@@ -164,6 +166,8 @@ class TenantKeys:
         """
         if key == KMIP_KEY:
             self._sharing.check_may_create_keys()
+        elif not (facts := released(facts, self._sharing.store.get)):
+            raise HsmRefusal(HsmCode.NOT_READY, "this member has only material of the key that awaits a backup")
         generation = self._token.masking_generation if key == KMIP_KEY else max(map(masking_generation, facts.values()))
         current = {material: fact for material, fact in facts.items() if masking_generation(fact) >= generation}
         if not current:

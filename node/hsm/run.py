@@ -26,8 +26,10 @@ from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.custody.automatic import AutomaticBackups, OpenStore, no_stores
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.custody.rotation import RotationCommands
+from keycluster.node.hsm.custody.snapshots import SnapshotSource
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
 from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.keys import TenantKeys
@@ -72,6 +74,7 @@ class HsmNode:
         secrets: HsmSecrets,
         store: RecordStore,
         encryptions_max: int = ENCRYPTIONS_MAX,
+        open_store: OpenStore = no_stores,
     ) -> None:
         """`encryptions_max` is the encryption limit per key. Only tests change it."""
         self.config = config
@@ -125,9 +128,19 @@ class HsmNode:
             clock=clock,
             uses_per_second=config.uses_per_second,
         )
-        custody = CustodyCommands(
+        snapshots = SnapshotSource(
             self.sharing, self.others, token=self.token, private_key=secrets.private_key, clock=clock, entropy=entropy
         )
+        self.backups = AutomaticBackups(
+            self.sharing,
+            self.others,
+            snapshots,
+            trouble=members.trouble,
+            hsm_log=self.log,
+            environment=environment,
+            open_store=open_store,
+        )
+        custody = CustodyCommands(self.sharing, self.others, self.backups, clock=clock, entropy=entropy)
         self.commands = CommandHandler(
             members=members,
             users=self.users,
@@ -174,6 +187,7 @@ class HsmNode:
             actor("other members", self.others.run),
             actor("link", self._serve),
             *(() if self.config.kmip is None else (actor("KMIP", partial(self._serve_kmip, self.config.kmip)),)),
+            ActorSpec("backups", self.backups.run, OnFailure.RESTART),
             *self.extra_actors,
         )
 

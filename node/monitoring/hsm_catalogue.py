@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm_custody import BackupState
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.monitoring.catalogue import Kind, Labels, Metric, Times
 
@@ -41,6 +42,7 @@ class HsmSnapshot:
     seals: Mapping[str, float]
     has_recovery_key: bool
     backup_age_s: float | None
+    backups: BackupState
 
 
 def _gauge(name: str, text: str, read: Callable[[HsmSnapshot], float | None]) -> Metric[HsmSnapshot]:
@@ -148,7 +150,17 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
     ),
     _gauge(
         "backup_age_seconds",
-        "Time since any member last sent a whole backup. Absent before the first, and after a restore",
+        "Time since the last backup, automatic or the officer's. Absent before the first, and after a restore",
         lambda now: now.backup_age_s,
+    ),
+    _gauge(
+        "keys_without_backup",
+        "Keys and other objects that aren't known to be in a backup for the current recovery key",
+        lambda now: now.backups.keys_without_backup,
+    ),
+    _gauge(
+        "automatic_backup_failing",
+        "1 if this member can't store a backup, or find its last one. Absent while automatic backups are off",
+        lambda now: bool(now.backups.trouble) if now.backups.place else None,
     ),
 )

@@ -12,7 +12,7 @@ from keycluster.cluster.environment import Environment, ProcessUsage
 from keycluster.cluster.types import SECOND
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.config import MetricsConfig
-from keycluster.node.hsm.custody.recovery_key import last_backup_s, stored_recovery_key
+from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.identity.pki import expiry_of
@@ -55,6 +55,7 @@ class HsmListener(MetricsListener):
         self._users = node.users
         self._token = node.token
         self._log = node.log
+        self._backups = node.backups
         self._upkeep = node.upkeep
         self._release = version("keycluster")
         self._tls = node.tls
@@ -82,7 +83,7 @@ class HsmListener(MetricsListener):
         peers = {} if sharing.is_removed else sharing.others()
         azs = {sharing.me.az, *(member.az for member in peers.values())}
         synced, uptime_s = self._others.synced_at, now_s - self._started_s
-        backup_s = last_backup_s(sharing.store.get)
+        backups = self._backups.status()
         return HsmSnapshot(
             identity=(sharing.me.node, sharing.me.az, token.kind.value, self._release),
             is_ready=is_ready,
@@ -107,7 +108,8 @@ class HsmListener(MetricsListener):
             verification_age_s=self._upkeep.verification_age_s,
             seals=self._seals().counts(),
             has_recovery_key=stored_recovery_key(sharing.store.get) is not None,
-            backup_age_s=None if backup_s is None else max(0, now_s - backup_s),
+            backup_age_s=max(0, now_s - backups.last_s) if backups.last_s else None,
+            backups=backups,
         )
 
     def _keys_in_one_az(self, azs: set[str]) -> int:

@@ -100,7 +100,7 @@ OTHERS = {
         "--approvals", "hsm backup new-key --shares-to", "hsm backup create FILE", "hsm backup verify FILE",
         "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
         "hsm quorum approve --key-file", "hsm quorum approve --out", "hsm rotate --backup", "hsm rotate --shares-to",
-        "hsm rotate --new-passphrase-file", "hsm rotate --for-survivors",
+        "hsm rotate --new-passphrase-file", "hsm rotate --for-survivors", "hsm backup enable PLACE",
     },
     "the same functions read and write the files of `hsm quorum`": {
         "region quorum new-key FILE", "region quorum set --officer", "region quorum recover --officer",

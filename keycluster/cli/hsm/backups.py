@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from keycluster.cli.common.file_kinds import FileKind
-from keycluster.cli.common.files import Target, open_source, written
+from keycluster.cli.common.files import Target, written
 from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     PASSPHRASE_QUESTION,
@@ -24,8 +24,10 @@ from keycluster.cli.common.hsm_tenant import (
 )
 from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
-from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand_out, new_recovery_key
+from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
 from keycluster.cli.common.secret_input import read_secret, read_secret_variants
+from keycluster.cli.hsm.backup_report import backup_states, state_lines, states_json
+from keycluster.cli.hsm.backup_source import BackupSource, reading
 from keycluster.cli.hsm.ceremony import member_config, token_pins
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
 from keycluster.cluster.crypto.approvals import fingerprint
@@ -33,19 +35,24 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetRecoveryKey
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetBackupStore, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.backup_format import (
-    MAGIC,
     BackupFile,
-    BackupInvalid,
-    OpenBackup,
-    open_backup,
     read_backup,
 )
+from keycluster.node.hsm.custody.backup_store import parse_store
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key, last_backup_s, stored_recovery_key
 from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.backup_client import FetchedBackup, fetch_backup, read_custody, upgraded_link
+from keycluster.node.hsm.officer.backup_client import (
+    FetchedBackup,
+    confirm_backup,
+    fetch_backup,
+    read_custody,
+    set_backup_store,
+    upgraded_link,
+)
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME, JournalEntry, entries_after, read_journal
 from keycluster.node.hsm.officer.restore import (
     RestorePlan,
@@ -128,9 +135,16 @@ def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tupl
         return await fetch_backup(officer, on_snapshot=session.backup_recorder())
 
     fetched = session.run(act)
-    backup = _parse(fetched.content, path)
+    with reading(path):
+        backup = read_backup(fetched.content)
     file.write(fetched.content)
     return backup, fetched
+
+
+def confirm_backup_file(session: OfficerSession, backup: BackupFile) -> None:
+    """Call it once the file is on disk. It only warns if it fails, because the backup is good."""
+    for node, why in session.run(lambda officer, _known, _environment: confirm_backup(officer, backup.header)).items():
+        warn(f"{node} couldn't record the backup, so its keys don't count as backed up: {why}")
 
 
 @contextmanager
@@ -144,7 +158,9 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Returns exit status 1 if the backup was written while a member didn't respond, or had set updates aside."""
     with new_backup_file(options.out) as file:
-        backup, fetched = write_backup_file(OfficerSession(options), file, options.out)
+        session = OfficerSession(options)
+        backup, fetched = write_backup_file(session, file, options.out)
+    confirm_backup_file(session, backup)
     value = {"File": str(options.out), **backup_json(backup, fetched.content), "Missing": list(fetched.missing)}
     value["SetAside"] = list(fetched.set_aside)
     output.result(value, lines=[f"{options.out} is written", *backup_lines(backup, fetched.content)])
@@ -155,37 +171,62 @@ def create(options: argparse.Namespace, output: Output) -> int:
     return NOT_REACHED if fetched.missing or fetched.set_aside else 0
 
 
+def enable(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 unless every member has stored a backup and read it back."""
+    try:
+        parse_store(options.place)
+    except ConfigError as error:
+        raise CommandFailed(str(error), status=2) from None
+    return _set_store(options, output, SetBackupStore(options.place, options.keep_days))
+
+
+def turn_off(options: argparse.Namespace, output: Output) -> int:
+    return _set_store(options, output, SetBackupStore(""))
+
+
+def _set_store(options: argparse.Namespace, output: Output, request: SetBackupStore) -> int:
+    statuses, is_done = with_officer(options, lambda officer, _known, _environment: set_backup_store(officer, request))
+    lines = [] if is_done else ["the setting is stored, but doesn't work at every member yet. They keep trying"]
+    output.result(states_json(statuses), lines=[*state_lines(statuses), *lines])
+    return 0 if is_done else NOT_REACHED
+
+
 def status(options: argparse.Namespace, output: Output) -> None:
-    records, missing = with_officer(options, lambda officer, _known, _environment: read_custody(officer))
-    key, last = stored_recovery_key(records.get), last_backup_s(records.get)
+    session = OfficerSession(options)
+    records, missing = session.run(lambda officer, _known, _environment: read_custody(officer))
+    statuses = session.run(lambda officer, _known, _environment: officer.statuses())
+    times = [last_backup_s(records.get) or 0, *(each.last_s for each in backup_states(statuses).values())]
+    key, last = stored_recovery_key(records.get), max(times) or None
     name = None if key is None else recovery_key_id(key.file_public_key)
     lines = [
         "there is no recovery key: `keycluster hsm backup new-key` creates one"
         if key is None
         else f"recovery key {name}: {key.threshold} of {key.shares} shares",
         f"last backup: {'never' if last is None else when(last)}",
+        *state_lines(statuses),
     ]
     shares = {} if key is None else {"Threshold": key.threshold, "Shares": key.shares}
-    output.result({"RecoveryKey": name, **shares, "LastBackup": last, "Missing": list(missing)}, lines=lines)
+    value = {"RecoveryKey": name, **shares, "LastBackup": last, "Missing": list(missing), **states_json(statuses)}
+    output.result(value, lines=lines)
     warn_of_missing(missing)
 
 
 def verify(options: argparse.Namespace, output: Output) -> None:
-    content = _read(options.backup)
-    backup = _parse(content, options.backup)
+    source = BackupSource(options)
+    backup, content = source.newest.file, source.newest.content
     is_decrypted = bool(options.decrypt or options.shares_file)
     if is_decrypted:
-        _open(backup, options)
+        source.open()
     result = "the shares decrypt it, and all its records are authentic" if is_decrypted else "its signature matches"
-    value = {**backup_json(backup, content), "Decrypted": is_decrypted}
-    output.result(value, lines=[*backup_lines(backup, content), result])
+    value = {**backup_json(backup, content), "Decrypted": is_decrypted, **source.as_json()}
+    output.result(value, lines=[*source.lines(), *backup_lines(backup, content), result])
 
 
 def restore(options: argparse.Namespace, output: Output) -> None:
     config, pins, environment = member_config(options), token_pins(options), real_environment()
     directory, disk = options.tenant, environment.disk
-    content = _read(options.backup)
-    file = _parse(content, options.backup)
+    source = BackupSource(options)
+    file, content = source.newest.file, source.newest.content
     header = file.header
 
     async def check_tenant() -> tuple[Tenant | None, str]:
@@ -211,7 +252,9 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     (tenant, passphrase), journal = run_officer(check_tenant), _journal(directory)
     for line in backup_lines(file, content):
         progress(line)
-    backup = _open(file, options)
+    backup = source.open()
+    for line in source.lines():
+        progress(line)
     later = entries_after(journal, backup_id=header.backup_id, created_s=header.created_at // SECOND)
     plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum, tenant=tenant, journal=journal)
 
@@ -233,6 +276,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     report = run_officer(act)
     value = {
         **backup_json(file, content),
+        **source.as_json(),
         "Node": report.member.node,
         "Revoked": report.revoked,
         "Undeleted": report.undeleted,
@@ -271,30 +315,11 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
         f"  1. start the node: {start_command(options.config, 'hsm')}",
         "  2. add a member in another AZ: keycluster hsm join",
         "  3. take a new backup: this one can't decrypt what key stores encrypt from now on",
+        "     automatic backups are off until you run: keycluster hsm backup enable",
         f"  4. for each region: keycluster hsm register; if {KMS_USER}'s password has changed, set and update it",
+        "     the region's `keycluster doctor` then names the KMS keys whose material is missing",
         "  5. issue new credentials to applications, which don't know the new members",
     ]
-
-
-def _read(path: Path) -> bytes:
-    with open_source(path) as file:
-        start = file.read(len(MAGIC))
-        return start + file.read() if start == MAGIC else start
-
-
-def _parse(content: bytes, path: Path) -> BackupFile:
-    try:
-        return read_backup(content)
-    except BackupInvalid as error:
-        raise CommandFailed(f"{path}: {error}") from None
-
-
-def _open(backup: BackupFile, options: argparse.Namespace) -> OpenBackup:
-    key = ask_for_recovery_key(options.shares_file, backup.recovery_key_id)
-    try:
-        return open_backup(backup, key, entropy=real_environment().entropy)
-    except BackupInvalid as error:
-        raise CommandFailed(f"{options.backup}: {error}") from None
 
 
 def _journal(tenant: Path) -> list[JournalEntry]:

@@ -7,9 +7,11 @@ from typing import Final
 from keycluster.cli.common.arguments import whole_number
 from keycluster.cli.common.quorum_options import add_officer_commands, add_quorum_options, offline_command
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
+from keycluster.cli.common.trail_files import add_bucket_options, parse_place
 from keycluster.cli.hsm.application_commands import AddOfficerCommand, Later
 
 RENEWAL_DAYS_DEFAULT, RENEWAL_DAYS_MAX = 30, 365
+KEEP_DAYS_DEFAULT: Final = 30
 BACKUP_DESCRIPTION: Final = (
     "A backup holds all of the cluster's keys, encrypted to its recovery key. M custodians with a backup have every "
     "key. Without both the shares and a backup, the keys of a lost cluster are irretrievable. See docs/hsm/backups.md."
@@ -17,6 +19,10 @@ BACKUP_DESCRIPTION: Final = (
 NEW_KEY_DESCRIPTION: Final = (
     "Creates the recovery key to which backups are encrypted, and splits it into shares for the custodians. After "
     "this, no member can go back to release 0.2.0."
+)
+ENABLE_DESCRIPTION: Final = (
+    "Has every member store a backup in a bucket or a shared directory within a minute of each change, and waits for "
+    "the first ones. Each member takes a bucket's address and credentials from its own environment."
 )
 VERIFY_DESCRIPTION: Final = (
     "Checks a backup's signature and describes it, without a cluster or the tenant directory. With shares, it also "
@@ -50,7 +56,7 @@ def add_to(
     _add_backup(backup.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
     run = later("backups", "restore")
     restore = officers(group, "restore", "restore a lost cluster from a backup", run, description=RESTORE_DESCRIPTION)
-    restore.add_argument("backup", type=Path, metavar="FILE", help="the backup")
+    _add_source(restore)
     add_asking_options(restore)
     restore.add_argument(
         "--new-tenant", action="store_true", help="recreate a lost tenant directory, with a new passphrase"
@@ -106,6 +112,22 @@ def _renewal_days(text: str) -> int:
     return days
 
 
+def _keep_days(text: str) -> int:
+    from keycluster.cluster.wire.hsm_custody import KEEP_DAYS_MAX
+
+    if not 1 <= (days := whole_number(text)) <= KEEP_DAYS_MAX:
+        raise argparse.ArgumentTypeError(f"expected 1 to {KEEP_DAYS_MAX}, not {text[:40]!r}")
+    return days
+
+
+def _add_source(parser: argparse.ArgumentParser) -> None:
+    help_text = "a backup, or the directory or s3://BUCKET[/PREFIX] of automatic backups"
+    parser.add_argument("backup", type=parse_place, metavar="FILE", help=help_text)
+    help_text = "of the automatic backups, read only this member's (repeatable)"
+    parser.add_argument("--member", action="append", default=[], metavar="NODE", help=help_text)
+    add_bucket_options(parser)
+
+
 def _add_backup(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
@@ -117,9 +139,24 @@ def _add_backup(
     )
     create = officers(group, "create", "write a backup to a new file", later("backups", "create"))
     create.add_argument("out", type=Path, metavar="FILE", help="the file to write, which must not exist")
-    officers(group, "status", "show the recovery key and the last backup", later("backups", "status"))
+    run = later("backups", "enable")
+    enable = officers(group, "enable", "back up automatically after each change", run, description=ENABLE_DESCRIPTION)
+    enable.add_argument(
+        "place", metavar="PLACE", help="s3://BUCKET[/PREFIX], or an absolute path that all members share"
+    )
+    enable.add_argument(
+        "--keep-days",
+        type=_keep_days,
+        default=KEEP_DAYS_DEFAULT,
+        metavar="DAYS",
+        help=f"how long a backup stays after the next one (default: {KEEP_DAYS_DEFAULT})",
+    )
+    officers(group, "off", "stop automatic backups; the stored ones stay", later("backups", "turn_off"))
+    officers(
+        group, "status", "show the recovery key, and count the keys that no backup has", later("backups", "status")
+    )
     verify = offline_command(group, "verify", "check and describe a backup", VERIFY_DESCRIPTION)
-    verify.add_argument("backup", type=Path, metavar="FILE", help="the backup")
+    _add_source(verify)
     verify.add_argument("--decrypt", action="store_true", help="ask for shares (implied by --shares-file)")
     add_asking_options(verify)
     verify.set_defaults(run=later("backups", "verify"))

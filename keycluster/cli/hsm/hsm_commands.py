@@ -342,10 +342,10 @@ def _node(options: argparse.Namespace, output: Output) -> None:
     if options.parent is not None:
         die_with_parent(options.parent, signal_number=signal.SIGKILL)
     set_up_logging(options.log_level, json=output.json)
-    load_service_variables()
+    variables = load_service_variables()
     hardened()
     with restartable():
-        run_hsm_node_process(options.config)
+        run_hsm_node_process(options.config, variables)
 
 
 def _later(module: str, name: str) -> Run:

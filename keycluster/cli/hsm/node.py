@@ -15,7 +15,8 @@ from keycluster.cluster.environment import Clock, Environment, FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
-from keycluster.node.actors import describe
+from keycluster.node.actors import ActorSpec, OnFailure, describe
+from keycluster.node.archive.directory import open_archive
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode
@@ -31,6 +32,7 @@ from keycluster.node.seals.server import EVENT_NAME, SealChange, SealServer
 from keycluster.node.seals.source import seal_warning
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.known_addresses import keep_addresses
+from keycluster.node.system.variables import NodeVariables
 
 STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
 """Fatal errors whose messages are meant for the officer. Any other exception is a bug and prints a traceback."""
@@ -39,11 +41,11 @@ STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
 log = structlog.get_logger(__name__)
 
 
-def run_hsm_node_process(path: Path) -> None:
+def run_hsm_node_process(path: Path, variables: NodeVariables) -> None:
     """Runs the node and blocks until it stops. Raises CommandFailed."""
     learn_struct_types()
     try:
-        config, environment = load_hsm_config(path), real_environment()
+        config, environment = load_hsm_config(path), real_environment(variables)
     except ConfigError as error:
         raise CommandFailed(str(error)) from None
     if not config.data.exists():
@@ -56,12 +58,12 @@ def run_hsm_node_process(path: Path) -> None:
         raise CommandFailed(reason(error)) from None
     try:
         keep_addresses(config.data, environment.disk)
-        _run(config, path, environment)
+        _run(config, path, environment, variables)
     finally:
         unlock()
 
 
-def _run(config: HsmConfig, path: Path, environment: Environment) -> None:
+def _run(config: HsmConfig, path: Path, environment: Environment, variables: NodeVariables) -> None:
     disk = environment.disk
     try:
         seal = _unseal(config, environment)
@@ -78,11 +80,12 @@ def _run(config: HsmConfig, path: Path, environment: Environment) -> None:
     except (SealError, StoreError) as error:
         raise CommandFailed(str(error)) from None
     try:
-        node = HsmNode(config, environment=environment, secrets=secrets, store=store)
+        node = HsmNode(config, environment=environment, secrets=secrets, store=store, open_store=open_archive)
         monitor = SealMonitor(config, path, disk)
         file = SealedContent(content, seal, data=config.data, disk=disk, entropy=environment.entropy)
         record = partial(_log_seal_change, node, environment.clock)
         node.extra_actors += SealServer(monitor, file, entropy=environment.entropy, record=record).actors()
+        node.extra_actors.append(ActorSpec("environment file", variables.run, OnFailure.RESTART))
         add_monitoring(node, environment=environment, seals=lambda: monitor.health)
         trio.run(_serve, node)
     except TokenError as error:

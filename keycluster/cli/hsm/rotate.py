@@ -12,7 +12,15 @@ from keycluster.cli.common.hsm_tenant import EARLIER_ATTEMPT_TEXT, NOT_REACHED, 
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import new_recovery_key
 from keycluster.cli.common.secret_input import read_secret
-from keycluster.cli.hsm.backups import backup_json, backup_lines, check_shares_place, new_backup_file, write_backup_file
+from keycluster.cli.hsm.backup_report import old_material_lines
+from keycluster.cli.hsm.backups import (
+    backup_json,
+    backup_lines,
+    check_shares_place,
+    confirm_backup_file,
+    new_backup_file,
+    write_backup_file,
+)
 from keycluster.cli.hsm.custody_commands import RENEWAL_DAYS_DEFAULT
 from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.environment import Environment
@@ -86,8 +94,10 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
             raise CommandFailed(f"the CA is replaced, but the rotation isn't complete ({reasons})", hint=hint)
         _say(output, "taking a backup")
         backup, fetched = write_backup_file(session, file, options.backup)
+    confirm_backup_file(session, backup)
     session.finish_rotation()
     lines = [f"{options.backup} is written", *backup_lines(backup, fetched.content)]
+    lines += old_material_lines(session.run(lambda officer, _known, _environment: officer.statuses()))
     lines.append(f"other copies of {options.tenant} are now useless: back it up again")
     value = {"Backup": {"File": str(options.backup), **backup_json(backup, fetched.content)}}
     return _report(output, session, progress, value, lines, exposed_to=progress.removed)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow_rotation
 from keycluster.cli.common.output import Output, printable
 from keycluster.cli.common.store_status import verified_line
+from keycluster.cli.hsm.backup_report import state_json, state_lines
 from keycluster.cli.hsm.expiries import expiry_warnings
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
@@ -64,6 +65,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
+        print("", *state_lines(responses), sep="\n")
         _print_stores(members)
         _print_skews(skews)
         for warning in expiring:
@@ -136,6 +138,7 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "Keys": response.keys,
         "ScarceKeys": response.scarce,
         "ClientsExpire": {kind.title().replace("_", ""): time for kind, time in response.client_expiries_s.items()},
+        **state_json(response.backups),
         "LinkVersion": response.link_version,
         "Reaches": [each.node for each in peers if each.is_reached],
         "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},

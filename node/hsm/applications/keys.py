@@ -35,7 +35,15 @@ from keycluster.cluster.wire.hsm_applications import (
     UserOption,
 )
 from keycluster.cluster.wire.hsm_attributes import is_destroyable, is_private, read_extra
-from keycluster.cluster.wire.hsm_facts import CryptoUserFact, Fact, FactKind, ObjectFact, ShareFact, UserOptionFact
+from keycluster.cluster.wire.hsm_facts import (
+    SESSION_KEY_TOMBSTONE,
+    CryptoUserFact,
+    Fact,
+    FactKind,
+    ObjectFact,
+    ShareFact,
+    UserOptionFact,
+)
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, Mechanism
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
 from keycluster.node.hsm.applications.checks import (
@@ -561,10 +569,15 @@ class ApplicationKeys:
         owned = ((name, self._objects.by_name[name].attributes) for name in sorted(self._objects.owned[account]))
         return await self._delete_all([name for name, each in owned if force or each is None or is_destroyable(each)])
 
+    def _tombstone(self, name: bytes) -> Fact:
+        stored = self._objects.by_name.get(name)
+        is_session_key = stored and stored.attributes and read_extra(stored.attributes).is_session_key
+        return self._sharing.sign(FactKind.OBJECT_DELETED, name, SESSION_KEY_TOMBSTONE if is_session_key else b"")
+
     async def _delete_all(self, names: Sequence[bytes]) -> Spread:
         missing: set[NodeId] = set()
         for start in range(0, len(names), FACTS_MAX):
-            tombstones = [self._sharing.sign(FactKind.OBJECT_DELETED, name) for name in names[start:][:FACTS_MAX]]
+            tombstones = [self._tombstone(name) for name in names[start:][:FACTS_MAX]]
             await self._objects.merge(tombstones)
             missing |= self._sharing.others().keys() - await self._others.tell(tombstones)
         return Spread(tuple(sorted(missing)))

@@ -1,44 +1,50 @@
 """The handlers for the requests of `cluster/wire/hsm_custody.py`. `CommandHandler` checks roles and logs."""
 
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from keycluster.cluster.environment import Clock, Entropy, WrapError
+from keycluster.cluster.environment import Clock, Entropy
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import hsm_features
-from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_custody import (
     RECORD_NAME,
     BackupBegun,
     BackupPart,
     BeginBackup,
+    ConfirmBackup,
     Custody,
     ReadBackup,
     ReadCustody,
     RecoveryKeyFact,
     RequestChallenge,
+    SetBackupStore,
     SetQuorum,
     SetRecoveryKey,
     SubmitApprovals,
 )
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
+from keycluster.node.config import ConfigError
 from keycluster.node.hsm.client_session import ClientSession, Handler
-from keycluster.node.hsm.custody.backup_format import new_header, write_backup
+from keycluster.node.hsm.custody.automatic import SETTING, AutomaticBackups
+from keycluster.node.hsm.custody.backup_store import parse_store
+from keycluster.node.hsm.custody.coverage import BackupContents
 from keycluster.node.hsm.custody.quorum import QuorumGate
 from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP, NO_RECOVERY_KEY, stored_recovery_key
+from keycluster.node.hsm.custody.snapshots import Snapshot
 from keycluster.node.hsm.facts import content_of, supersedes
 from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.token.interface import Token
 
 BACKUPS_MAX: Final = 4
 """The number of backups that can be read concurrently. A further one cancels the oldest."""
+MATERIAL_S_MAX: Final = 45.0
+"""The time for generating or releasing new key material within one request. Later backups do the rest."""
 
 
 class CustodyCommands:
@@ -48,25 +54,27 @@ class CustodyCommands:
         self,
         state: ReplicatedState,
         others: PeerConnections,
+        automatic: AutomaticBackups,
         *,
-        token: Token,
-        private_key: bytes,
         clock: Clock,
         entropy: Entropy,
     ) -> None:
         self.gate = QuorumGate(state, clock=clock, entropy=entropy)
         self._state = state
         self._others = others
-        self._token = token
-        self._private_key = private_key
+        self.backup_state = automatic.status
+        self._snapshots = automatic.snapshots
         self._clock = clock
-        self._entropy = entropy
-        self._backups: dict[tuple[bytes, bytes], Iterator[bytes]] = {}
-        """The unread parts of each backup, by its client's public key and its id."""
+        self._backups: dict[tuple[bytes, bytes], Snapshot] = {}
+        """The backups being read, by their client's public key and their id."""
+        self._sent: dict[bytes, BackupContents] = {}
+        """The backups that were read to the end and await `ConfirmBackup`, by id."""
         self.handlers: dict[type[HsmRequest], Handler] = {
             SetRecoveryKey: self._set_recovery_key,
             BeginBackup: self._begin_backup,
             ReadBackup: self._read_backup,
+            ConfirmBackup: self._confirm_backup,
+            SetBackupStore: self._set_backup_store,
             SetQuorum: self._set_quorum,
             ReadCustody: self._read_custody,
             RequestChallenge: lambda client, request, _: self.gate.challenge(client, request),
@@ -81,7 +89,10 @@ class CustodyCommands:
             return f"{request.quorum.threshold} of {', '.join(each.name for each in request.quorum.officers) or 0}"
         if isinstance(request, SetRecoveryKey) and isinstance(response, Spread):
             return recovery_key_id(content_of(request.fact, RecoveryKeyFact).file_public_key)
-        return response.backup_id.hex() if isinstance(response, BackupBegun) else ""
+        if isinstance(request, SetBackupStore):
+            return f"{request.place}, {request.keep_days} days" if request.place else "off"
+        named = response if isinstance(response, BackupBegun) else request
+        return named.backup_id.hex() if isinstance(named, BackupBegun | ConfirmBackup) else ""
 
     async def _read_custody(self, _client: ClientSession, _request: ReadCustody, _request_id: bytes) -> Custody:
         wanted = (FactKind.RECOVERY_KEY, RECORD_NAME), (FactKind.QUORUM, RECORD_NAME), (FactKind.OBJECT, LAST_BACKUP)
@@ -115,45 +126,45 @@ class CustodyCommands:
             raise HsmRefusal(HsmCode.INVALID, refused[0])
         return await self._others.spread(fact)
 
+    async def _set_backup_store(self, _client: ClientSession, request: SetBackupStore, _request_id: bytes) -> Spread:
+        state = self._state
+        if request.place:
+            try:
+                parse_store(request.place)
+            except ConfigError as error:
+                raise HsmRefusal(HsmCode.INVALID, str(error)) from None
+            if stored_recovery_key(state.store.get) is None:
+                raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
+            since = hsm_features.AUTOMATIC_BACKUPS.since
+            await require_version(state, self._others, "automatic backups", version=since)
+        await self._others.require_current("the setting is unchanged")  # Or an earlier one could supersede it.
+        return await self._others.spread(await state.say(FactKind.OBJECT, SETTING, msgspec.msgpack.encode(request)))
+
     async def _begin_backup(self, client: ClientSession, _request: BeginBackup, _request_id: bytes) -> BackupBegun:
-        store = self._state.store
-        record, key = store.get(FactKind.RECOVERY_KEY, RECORD_NAME), stored_recovery_key(store.get)
-        if record is None or key is None:
-            raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
-        if self._others.lacking:
-            raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
-        # The snapshot comes first: masking keys are only ever added, so these can unwrap every key in it.
-        records = [fact for _, fact in store.after(0) if not store.is_withheld(fact)]
-        (member, _), ca = self._state.members()[self._state.me.node], self._state.chain.ca
-        masking_keys = await self._token.back_up_masking_keys(key.public_key)
-        if ca != self._state.chain.ca:  # The token may have wrapped the new masking keys to the retired recovery key.
-            raise HsmRefusal(HsmCode.NOT_READY, "a rotation has interrupted the backup")
-        try:
-            header, file_key = new_header(
-                records,
-                member=member,
-                recovery_key=record,
-                cluster_id=self._state.me.cluster_id,
-                ca=ca,
-                now=self._clock.wall(),
-                entropy=self._entropy,
-            )
-        except WrapError:
-            raise HsmRefusal(HsmCode.INVALID, "the recovery key is malformed: create a new one") from None
+        await self._snapshots.fresh.generate(seconds_max=MATERIAL_S_MAX)
+        snapshot = await self._snapshots.take()
         if len(self._backups) >= BACKUPS_MAX:
             del self._backups[next(iter(self._backups))]
-        self._backups[client.public_key, header.backup_id] = write_backup(
-            header, records, masking_keys=masking_keys, file_key=file_key, private_key=self._private_key
-        )
-        return BackupBegun(header.backup_id)
+        self._backups[client.public_key, snapshot.header.backup_id] = snapshot
+        return BackupBegun(snapshot.header.backup_id)
+
+    async def _confirm_backup(self, _client: ClientSession, request: ConfirmBackup, _request_id: bytes) -> Done:
+        contents, coverage = self._sent.pop(request.backup_id, None), self._snapshots.coverage
+        if contents is None:
+            raise HsmRefusal(HsmCode.INVALID, "this member doesn't remember having sent that backup")
+        for record in await coverage.write_receipt(contents):
+            await self._others.tell([record])
+        await self._snapshots.fresh.release(coverage.uncovered, seconds_max=MATERIAL_S_MAX)
+        return Done()
 
     async def _read_backup(self, client: ClientSession, request: ReadBackup, _request_id: bytes) -> BackupPart:
-        parts = self._backups.get((client.public_key, request.backup_id))
-        if parts is None:
+        snapshot = self._backups.get((client.public_key, request.backup_id))
+        if snapshot is None:
             raise HsmRefusal(HsmCode.INVALID, f"the backup was cancelled: at most {BACKUPS_MAX} can run concurrently")
-        part = next(parts, b"")
+        part = next(snapshot.parts, b"")
         if not part:
             del self._backups[client.public_key, request.backup_id]
+            self._sent = dict([*self._sent.items(), (request.backup_id, snapshot.contents)][-BACKUPS_MAX:])
             with suppress(HsmRefusal):  # A full disk must not prevent a backup.
                 await self._others.tell([await self._say_now(FactKind.OBJECT, LAST_BACKUP, request.backup_id)])
         return BackupPart(part)

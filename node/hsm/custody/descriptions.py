@@ -11,7 +11,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser
-from keycluster.cluster.wire.hsm_custody import BeginBackup, RecoveryKeyFact, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_custody import BeginBackup, RecoveryKeyFact, SetBackupStore, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
 from keycluster.cluster.wire.hsm_rotation import (
@@ -53,6 +53,12 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
             text = _new_recovery_key(fact)
         case BeginBackup():
             text = f"back up all keys to {_recovery_key(stored_recovery_key(state.store.get))}"
+        case SetBackupStore(""):
+            text = "turn automatic backups OFF"
+        case SetBackupStore(place, keep_days):
+            recipient = _recovery_key(stored_recovery_key(state.store.get))
+            text = f"store all automatic backups in {place!r}, for {recipient} and later ones, "
+            text += f"and DELETE those there after {keep_days} days"
         case BeginRotation():
             text = _rotation(request, state)
         case SettleSetAsideKeys(keep):

@@ -25,6 +25,7 @@ from keycluster.cluster.wire.hsm_applications import ListCryptoUsers, ListObject
 from keycluster.cluster.wire.hsm_custody import (
     BeginBackup,
     Challenges,
+    ConfirmBackup,
     ReadBackup,
     ReadCustody,
     RequestChallenge,
@@ -55,11 +56,12 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
     SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey, ReadAccessRecords, RelayAccessRecords, ReadRotation,
-    ContinueRotation,
+    ContinueRotation, ConfirmBackup,
 )  # fmt: skip
 """The requests that need no approval. `ReadBackup` continues an approved backup, and `WrapMaskingKey` wraps only to the
 transport key in an approved member record. `RelayAccessRecords` carries only what a member has approved and signed.
-`ContinueRotation` sends masking keys only to the members that the approved rotation has kept."""
+`ContinueRotation` sends masking keys only to the members that the approved rotation has kept. `ConfirmBackup`
+ends an approved backup."""
 PENDING_MAX: Final = 64
 """The number of challenges that a member remembers. A further one replaces the oldest."""
 DESCRIPTION_CHARS_MAX: Final = 8_192

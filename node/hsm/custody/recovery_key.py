@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from keycluster.cluster.environment import Entropy, WrapError
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.facts import RecordRefused, content_of
@@ -31,7 +32,9 @@ from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
 LABEL: Final = b"keycluster/hsm/recovery-key/1"
 NO_RECOVERY_KEY: Final = "the cluster has no recovery key: `keycluster hsm backup new-key` creates one"
-LAST_BACKUP: Final = b"backup/last"
+BACKUP_RECORDS: Final = b"backup/"
+"""The prefix of the names of the `OBJECT` records about backups. A restore leaves them out."""
+LAST_BACKUP: Final = BACKUP_RECORDS + b"last"
 """The name of the `OBJECT` record that holds the last backup's id. Its version is the time in seconds."""
 
 
@@ -46,6 +49,11 @@ class RecoveredSecrets:
 def stored_recovery_key(lookup: Lookup) -> RecoveryKeyFact | None:
     fact = lookup(FactKind.RECOVERY_KEY, RECORD_NAME)
     return None if fact is None else content_of(fact, RecoveryKeyFact)
+
+
+def stored_recovery_key_id(lookup: Lookup) -> str:
+    key = stored_recovery_key(lookup)
+    return "" if key is None else recovery_key_id(key.file_public_key)
 
 
 def last_backup_s(lookup: Lookup) -> int | None:

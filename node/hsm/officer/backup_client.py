@@ -8,9 +8,19 @@ from typing import Final
 import trio
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
-from keycluster.cluster.wire.hsm_custody import BackupBegun, BackupPart, BeginBackup, ReadBackup
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import FIRST_RELEASES, Done, HsmCode, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_custody import (
+    BackupBegun,
+    BackupPart,
+    BeginBackup,
+    ConfirmBackup,
+    ReadBackup,
+    SetBackupStore,
+)
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.hsm.custody.backup_format import BackupHeader
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
 from keycluster.node.hsm.facts import ACCESS_KINDS
 from keycluster.node.hsm.officer.client import (
@@ -29,6 +39,8 @@ from keycluster.node.hsm_link import HsmLink
 
 WRAP_S_MAX: Final = 120.0
 PART_S_MAX: Final = 60.0
+FIRST_BACKUP_S_MAX: Final = 30.0
+POLL_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +59,13 @@ async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, st
 
 
 @asynccontextmanager
-async def upgraded_link(officer: Officer) -> AsyncIterator[OfficerLink]:
-    """Connects to a member. Raises `OfficerFailed` if a member's release has no backups and no quorum."""
-    statuses, since = (await officer.ask_living(read_status)).received, FactKind.RECOVERY_KEY.link_version
+async def upgraded_link(officer: Officer, *, since: int = hsm_features.BACKUPS.since) -> AsyncIterator[OfficerLink]:
+    """Connects to a member. Raises `OfficerFailed` if a member's link version is below `since`."""
+    statuses = (await officer.ask_living(read_status)).received
     if outdated := [node for node, status in statuses.items() if status.link_version < since]:
-        raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed")
+        raise OfficerFailed(
+            f"{', '.join(outdated)} must first run release {FIRST_RELEASES[since]} or later, or be removed"
+        )
     async with officer.any_link() as link:
         yield link
 
@@ -81,6 +95,34 @@ async def fetch_backup(
             parts.append(part)
     set_aside = await read_set_aside(officer, [each for each in officer.members if each.node in responses.received])
     return FetchedBackup(b"".join(parts), responses.missing, tuple(set_aside))
+
+
+async def confirm_backup(officer: Officer, header: BackupHeader) -> Mapping[NodeId, str]:
+    """Tells a backup's member that the file is on disk, so that its keys count as backed up. Returns any failure."""
+
+    async def confirm(link: HsmLink) -> None:
+        if (await read_status(link)).link_version >= hsm_features.AUTOMATIC_BACKUPS.since:
+            await link.ask(ConfirmBackup(header.backup_id), Done, deadline=trio.current_time() + WRAP_S_MAX)
+
+    writers = [member for member in officer.members if member.node.encode() == header.member.name]
+    return (await officer.ask_each(confirm, writers)).missing
+
+
+async def set_backup_store(officer: Officer, request: SetBackupStore) -> tuple[dict[NodeId, HsmStatus | str], bool]:
+    """Changes the setting, and waits for the first backups. Returns the statuses, and whether all members follow it."""
+    async with upgraded_link(officer, since=hsm_features.AUTOMATIC_BACKUPS.since) as link:
+        await link.ask(request, Spread, deadline=trio.current_time() + PART_S_MAX)
+
+    def follows(status: HsmStatus | str) -> bool:
+        state = None if isinstance(status, str) else status.backups
+        return state is not None and SetBackupStore(state.place, state.keep_days) == request and not state.trouble
+
+    until = trio.current_time() + FIRST_BACKUP_S_MAX
+    while True:
+        statuses = await officer.statuses()
+        if all(isinstance(each, str) or follows(each) for each in statuses.values()) or trio.current_time() >= until:
+            return statuses, all(map(follows, statuses.values()))
+        await trio.sleep(POLL_S)
 
 
 async def _all_records(link: HsmLink) -> MemberRecords:

@@ -72,6 +72,8 @@ _GRANTS: Final = (
 )
 """Undoing these only takes access away."""
 _KNOWN_OTHERWISE: Final = (
+    hsm_custody.ConfirmBackup,
+    hsm_custody.SetBackupStore,  # A restore turns automatic backups off.
     hsm_officer.ChangeMember,  # A restore removes every member.
     hsm_officer.RelayAccessRecords,  # The command that caused the records has its own entry.
     hsm_rotation.BeginRotation,  # It gets its entry only once a member has accepted it.

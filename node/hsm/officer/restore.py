@@ -36,7 +36,7 @@ from keycluster.cluster.wire.hsm_officer import FACTS_MAX, Counted
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
-from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP
+from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer import ceremony
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, living_members, read_status, removal_version
@@ -213,11 +213,9 @@ async def _import_records(state: ReplicatedState, plan: RestorePlan, progress: C
         *([FactKind.RECOVERY_KEY] if plan.retires_recovery_key else []),
     )
     lost = [_as_lost(record, tenant) for record in records if record.kind is FactKind.MEMBER]
-    # Without the time of the last backup: that backup lacks the new materials.
-    ordered = [
-        *lost,
-        *(record for record in records if record.kind not in left_out and record.name != LAST_BACKUP),
-    ]
+    # No backup has the new materials. And automatic backups stay off, or a rehearsal would write to the real store.
+    records = [each for each in records if each.kind is not FactKind.OBJECT or not each.name.startswith(BACKUP_RECORDS)]
+    ordered = [*lost, *(record for record in records if record.kind not in left_out)]
     for start in range(0, len(ordered), FACTS_MAX):
         progress(f"restoring records: {start:,} of {len(ordered):,}")
         result = await state.learn(ordered[start : start + FACTS_MAX])

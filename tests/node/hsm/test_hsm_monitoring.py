@@ -164,7 +164,10 @@ async def test_ready_names_each_reason_while_health_succeeds(tmp_path, monkeypat
 async def test_every_member_reports_the_last_backup(tmp_path):
     async with hsm_cluster(tmp_path, azs=()) as cluster:
         await add_members(cluster)
-        assert (await scrape(cluster, 1))["recovery_key"] == 0
+        async with cluster.link(0) as link:
+            await link.ask(MakeKey(bytes(16)), KeyMade)
+        values = await scrape(cluster, 1)
+        assert (values["recovery_key"], values["keys_without_backup"]) == (0, 1)
         await set_recovery_key(cluster.officer, cluster)
         values = await scrape(cluster, 1)
         assert (values["recovery_key"], values.get("backup_age_seconds")) == (1, None)

@@ -49,6 +49,9 @@ CASES = [
     ({"backup_age_seconds": 2 * DAY_S}, {"BackupOld"}),
     ({"backup_age_seconds": None}, {"NoBackup"}),
     ({"backup_age_seconds": None, "recovery_key": 0}, set()),
+    ({"backup_age_seconds": None, "recovery_key": 0, "keys_without_backup": 1}, {"KeysWithoutBackup"}),
+    ({"keys_without_backup": 1, "automatic_backup_failing": 0}, set()),
+    ({"keys_without_backup": 1, "automatic_backup_failing": 1}, {"KeysWithoutBackup", "BackupFails"}),
 ]
 
 

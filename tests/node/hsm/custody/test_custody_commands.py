@@ -14,7 +14,7 @@ import trio
 from keycluster.cli.common.hsm_tenant import OfficerSession, note_in_journal
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.main import main
-from keycluster.cluster.wire.hsm import HsmRefusal, Spread
+from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey, Spread
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import ChangeMember
@@ -424,3 +424,23 @@ async def test_commands_name_the_set_aside_keys_that_they_leave_out(tmp_path, hs
         assert "that hsm-c has set aside aren't in the backup" in await hsm(f"backup create one {TENANT}", 1)
         plan = await hsm(f"rotate --backup later --shares 1/1 --shares-to new --remove hsm-c {TENANT}", 1)
         assert all(text in plan for text in ("hsm-c has set aside are destroyed", f"key {LATER.hex()}"))
+
+
+async def test_automatic_backups_in_a_directory(hsm, tmp_path):
+    async with hsm_cluster(tmp_path) as cluster:
+        create_tenant_directory(cluster)
+        async with cluster.link(0) as link:
+            await link.ask(MakeKey(bytes(16)), KeyMade)
+        assert "keys that no backup has: 1" in await hsm(f"status {TENANT}")
+        await hsm(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")
+        assert "neither an absolute path" in await hsm(f"backup enable store {TENANT}", 2)
+        assert "every key is in a backup" in await hsm(f"backup enable {tmp_path}/store {TENANT}")
+        shares = "--shares-file shares/share-1.txt --shares-file shares/share-2.txt"
+        assert (await hsm(f"backup verify store {shares}")).count("/member-") == 2
+        assert (await hsm(f"backup verify store/{cluster.cluster_id} --member hsm-b")).count("/member-") == 1
+        assert "has no automatic backups" in await hsm("backup verify shares", 1)
+        assert "keys that no backup has: 1" in await hsm(f"backup off {TENANT}")
+        await hsm(f"backup create file.backup {TENANT}")
+        assert "every key is in a backup" in await hsm(f"backup status {TENANT}")
+        await cluster.stop(1)
+        assert "every key" not in await hsm(f"backup status {TENANT}")

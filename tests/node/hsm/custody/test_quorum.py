@@ -91,7 +91,14 @@ def test_only_reads_are_exempt():
     """A new request of the officer needs approval unless it is added here deliberately."""
     exempt = {kind.__name__ for kind in gate.EXEMPT if HsmRole.OFFICER in kind.roles and kind in ALL_ANSWERS}
     others = {name for name in exempt if not name.startswith(("Read", "List", "Describe"))}
-    assert others == {"RequestChallenge", "SubmitApprovals", "WrapMaskingKey", "RelayAccessRecords", "ContinueRotation"}
+    assert others == {
+        "RequestChallenge",
+        "SubmitApprovals",
+        "WrapMaskingKey",
+        "RelayAccessRecords",
+        "ContinueRotation",
+        "ConfirmBackup",
+    }
 
 
 @pytest.mark.virtual_time

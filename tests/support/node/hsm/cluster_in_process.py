@@ -23,6 +23,7 @@ from keycluster.cluster.environment import DialError, Environment, TlsIdentity
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.cluster.wire.hsm_facts import OFFICER
+from keycluster.node.archive.directory import open_archive
 from keycluster.node.config import ListenerConfig, SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.officer import Officer
@@ -225,7 +226,12 @@ class HsmCluster:
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
         store = open_records(config, secrets, disk=disk, entropy=entropy)
         node = HsmNode(
-            config, environment=environment, secrets=secrets, store=store, encryptions_max=self.encryptions_max
+            config,
+            environment=environment,
+            secrets=secrets,
+            store=store,
+            encryptions_max=self.encryptions_max,
+            open_store=open_archive,
         )
         add_monitoring(node, environment=environment)
         return Running(node, store.close)

@@ -1,0 +1,254 @@
+"""Stores a backup in a bucket or directory after each change (docs/hsm/backups.md, "Automatic backups").
+
+Every member writes its own series, and a restore merges the newest of each (`officer/stored_backups.py`). So no member
+has to be elected, and one that lags or has a wrong clock can't hide the others' keys.
+"""
+
+import hashlib
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NoReturn
+from uuid import UUID
+
+import structlog
+import trio
+
+from keycluster.cluster.environment import (
+    Bucket,
+    Environment,
+    ObjectStore,
+    ObjectStoreFailed,
+    ObjectStoreUnfit,
+    ObjectTaken,
+    ObjectTooLarge,
+)
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_custody import BackupState, SetBackupStore
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.node.config import ConfigError
+from keycluster.node.hsm.custody import backup_store
+from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup
+from keycluster.node.hsm.custody.coverage import BackupContents
+from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, last_backup_s
+from keycluster.node.hsm.custody.snapshots import SnapshotSource
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.state.log import HsmLog, NotLogged
+from keycluster.node.hsm.state.log_files import LogEntry
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.token.interface import TokenError
+
+SETTING: Final = BACKUP_RECORDS + b"store"
+"""The name of the `OBJECT` record that holds the last `SetBackupStore`."""
+POLL_S: Final = 2.0
+ROUND_S: Final = 20.0
+"""The interval between checks of the store, and the shortest between backups. One can fail within the minute."""
+RETRY_S: Final = 5.0
+LATE_S: Final = 60.0
+CHORE_S_MAX: Final = 5.0
+"""The time that a round may spend on each task that isn't the backup itself."""
+NOT_YET: Final = "no backup has been stored yet"
+NOT_SHARED: Final = "the directory has no other member's backup, so it may be on this machine: mount a shared one"
+_FAILURES: Final = (ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken, ConfigError, HsmRefusal, TokenError)
+
+OpenStore = Callable[[Path | Bucket, Environment], ObjectStore]
+
+log = structlog.get_logger(__name__)
+
+
+def no_stores(place: Path | Bucket, _environment: Environment) -> NoReturn:
+    raise ObjectStoreUnfit(f"{place} can't be reached from here")
+
+
+@dataclass(slots=True)
+class _WrittenBackup:
+    name: str
+    size: int
+    digest: bytes
+    contents: BackupContents
+    place: int
+    """It has all of this member's records that need a backup, up to this sequence number."""
+    time_s: int
+    written_at: float
+    read_at: float = -math.inf
+
+
+@dataclass(slots=True)
+class _Series:
+    """A member's progress under one setting."""
+
+    record: Fact | None
+    store: ObjectStore | None = None
+    last: _WrittenBackup | None = None
+    trouble: str = NOT_YET
+    warning: str = ""
+    verified_s: int = 0
+    """The time in the newest backup that has passed a check."""
+    passed_at: float = -math.inf
+    due_at: float = -math.inf
+    pruned_at: float = -math.inf
+
+    @property
+    def setting(self) -> SetBackupStore:
+        return SetBackupStore("") if self.record is None else content_of(self.record, SetBackupStore)
+
+
+class AutomaticBackups:
+    """The actor that writes, checks and deletes this member's backups. It is safe to restart."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        others: PeerConnections,
+        snapshots: SnapshotSource,
+        *,
+        trouble: Callable[[], str],
+        hsm_log: HsmLog,
+        environment: Environment,
+        open_store: OpenStore,
+    ) -> None:
+        """`trouble` returns the reason why the member doesn't serve."""
+        self.snapshots = snapshots
+        self._state = state
+        self._others = others
+        self._member_trouble = trouble
+        self._log = hsm_log
+        self._environment = environment
+        self._open_store = open_store
+        self._series = _Series(None)
+
+    def status(self) -> BackupState:
+        series = self._current()
+        return BackupState(
+            keys_without_backup=self.snapshots.coverage.keys_without_backup(),
+            exposed_keys=len(self.snapshots.fresh.exposed_keys()),
+            place=series.setting.place,
+            keep_days=series.setting.keep_days,
+            trouble=series.setting.place and (self._member_trouble() or series.trouble),
+            warning=series.warning,
+            last_s=max(series.verified_s, last_backup_s(self._state.store.get) or 0),
+        )
+
+    def _current(self) -> _Series:
+        """Returns the series for the current setting, and brings the coverage up to date with it."""
+        if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
+            self._series = _Series(record)
+        series = self._series
+        if not series.trouble and trio.current_time() - series.passed_at > LATE_S:
+            series.trouble = f"no check of the store has finished for {LATE_S:.0f} s"
+        if series.trouble:
+            self.snapshots.coverage.stored = BackupContents()
+        return series
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        while True:
+            await trio.sleep(POLL_S)
+            series = self._current()
+            if self._member_trouble() or trio.current_time() < series.due_at:
+                continue
+            series.due_at = trio.current_time() + ROUND_S
+            with self._state.adoption_lock.connection():  # A round must not outlast the state that it began with.
+                if series.setting.place:
+                    await self._round(series)
+                self._current()
+                with suppress(HsmRefusal, TokenError):
+                    await self.snapshots.fresh.release(self.snapshots.coverage.uncovered, seconds_max=CHORE_S_MAX)
+
+    async def _round(self, series: _Series) -> None:
+        began = trio.current_time()
+        if all(self._state.me.node < node for node in self._others.reached):  # One material for each key is enough.
+            await self.snapshots.fresh.generate(seconds_max=CHORE_S_MAX)
+        try:
+            place = backup_store.parse_store(series.setting.place)
+            store = series.store = series.store or self._open_store(place, self._environment)
+            if series.last is None or self._is_outdated(series.last):
+                series.last = await self._write(store, series.last)
+            last = series.last
+            if not await self._is_intact(store, last):
+                series.last = None
+                raise ObjectStoreFailed(f"{last.name} is missing, damaged, or followed by another writer's")
+            if isinstance(place, Path) and not await self._is_shared(store):
+                raise ObjectStoreFailed(NOT_SHARED)
+        except _FAILURES as error:
+            if series.trouble != str(error):
+                log.warning("automatic backups fail", place=series.setting.place, reason=str(error))
+                series.due_at = trio.current_time() + RETRY_S
+            series.trouble = str(error) or type(error).__name__
+            return
+        series.trouble, series.passed_at, series.verified_s = "", began, last.time_s
+        self.snapshots.coverage.stored = last.contents
+        if began - series.pruned_at >= HOUR_S and series is self._current():
+            with trio.move_on_after(CHORE_S_MAX):
+                series.warning = await self._prune(store, series.setting.keep_days)
+                series.pruned_at = began
+
+    def _is_outdated(self, last: _WrittenBackup) -> bool:
+        records = self._state.store
+        if any(self.snapshots.coverage.needs_backup(record) for _, record in records.after(last.place)):
+            return True
+        last.place = records.last_place
+        # A daily backup proves that writes still work, and outruns a bucket's own expiry rule.
+        return trio.current_time() - last.written_at >= DAY_S
+
+    async def _write(self, store: ObjectStore, last: _WrittenBackup | None) -> _WrittenBackup:
+        state, node = self._state, self._state.me.node
+        earlier = (last and await self._list(store, node, start=last.name)) or await self._list(store, node)
+        place = state.store.last_place
+        snapshot = await self.snapshots.take(id_prefix=backup_store.id_prefix(state.chain.generation, earlier))
+        name, time, parts = backup_store.name_of(snapshot.header), snapshot.header.created_at, []
+        for part in snapshot.parts:
+            parts.append(part)
+            await trio.lowlevel.checkpoint()
+        content = b"".join(parts)
+        await store.create(name, content)
+        self._log.put(LogEntry(time, node, "local", "", "StoreBackup", f"{store}/{name}", "", ""))
+        with suppress(NotLogged):  # A full disk must not prevent a backup.
+            await self._log.kept()
+        digest = hashlib.sha256(content).digest()
+        return _WrittenBackup(name, len(content), digest, snapshot.contents, place, time // SECOND, trio.current_time())
+
+    async def _is_intact(self, store: ObjectStore, last: _WrittenBackup) -> bool:
+        """Whether a restore would find this backup. It is read back when it is new, and then hourly."""
+        if [each.name for each in await self._list(store, self._state.me.node, start=last.name)] != [last.name]:
+            return False
+        if trio.current_time() - last.read_at < HOUR_S:
+            return True
+        with suppress(ValueError):
+            key = UUID((await store.encryption_key(last.name) or "").rpartition("/")[2])
+            if key.bytes in self._state.keys:
+                raise ObjectStoreFailed(f"the bucket is encrypted with the key {key}, which is lost with this cluster")
+        try:
+            found = await store.read(last.name, bytes_max=last.size)
+        except ObjectTooLarge:
+            return False
+        last.read_at = trio.current_time()
+        return found is not None and hashlib.sha256(found.content).digest() == last.digest
+
+    async def _is_shared(self, store: ObjectStore) -> bool:
+        """Whether another member, even a removed one, has written here. An unmounted directory fails this."""
+        me = self._state.me
+        own = backup_store.member_directory(me.cluster_id, me.node)
+        return any(each != own for each in await store.folders(f"{me.cluster_id}/"))
+
+    async def _prune(self, store: ObjectStore, keep_days: int) -> str:
+        """Deletes the expired backups of this member and of removed ones. Returns a warning, or ""."""
+        peers = self._state.others()
+        try:
+            # A second clock must agree, or one that jumps ahead would delete the whole history.
+            theirs = [each.time_s for node in peers for each in (await self._list(store, node))[-1:]]
+            now_s = min(self._environment.clock.wall() / SECOND, max(theirs, default=0))
+            for node in sorted(self._state.members().keys() - peers.keys()):
+                for name in backup_store.expired(await self._list(store, node), now_s=now_s, keep_days=keep_days):
+                    await store.remove(name)
+        except ObjectStoreFailed as error:
+            return f"expired backups can't be deleted: {error}"
+        return ""
+
+    async def _list(self, store: ObjectStore, node: str, *, start: str = "") -> list[ListedBackup]:
+        directory = backup_store.member_directory(self._state.me.cluster_id, node)
+        return await backup_store.list_backups(store, directory, start=start)

@@ -1,0 +1,98 @@
+"""Tracks which of a member's keys are in a backup.
+
+There are two kinds of evidence: the member's own automatic backup, while the store has it, and the receipt for a file
+that the officer has written. Both list keys, so no clock is involved. Both count only for the current recovery key.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from itertools import count
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
+from keycluster.cluster.wire.hsm_attributes import read_extra
+from keycluster.cluster.wire.hsm_facts import SESSION_KEY_TOMBSTONE, Fact, FactKind
+from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, stored_recovery_key_id
+from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, RecordId, content_of, has_key, is_kmip_object
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+
+RECEIPT: Final = BACKUP_RECORDS + b"receipt-%d"
+DIGEST_BYTES: Final = 12
+RECEIPT_KEYS_MAX: Final = 4_096
+"""The keys in one record. Each record is true by itself, so those of different backups may mix."""
+
+
+class BackupContents(Struct, frozen=True):
+    recovery_key: str = ""
+    keys: frozenset[RecordId] = frozenset()
+
+
+class _Receipt(Struct, frozen=True, array_like=True):
+    recovery_key: str
+    digests: list[bytes]
+
+
+class BackupCoverage:
+    """Finds the keys that no backup is known to have. The result is cached, because a region can ask at any rate."""
+
+    def __init__(self, state: ReplicatedState) -> None:
+        self._state = state
+        self.stored = BackupContents()
+        """The contents of this member's newest automatic backup, if its last check has passed."""
+        self._cached_for = -1, self.stored
+        self._uncovered: set[RecordId] = set()
+
+    def contents(self) -> BackupContents:
+        """Returns the contents that a backup would have now."""
+        keys = ((each.kind, each.name) for _, each in self._state.store.after(0) if self._is_key(each))
+        return BackupContents(stored_recovery_key_id(self._state.store.get), frozenset(keys))
+
+    def uncovered(self) -> set[RecordId]:
+        if self._cached_for != (version := (self._state.store.last_place, self.stored)):
+            current = self.contents()
+            left = current.keys - self.stored.keys if self.stored.recovery_key == current.recovery_key else current.keys
+            listed = set(self._receipted(current.recovery_key))
+            self._uncovered = {key for key in left if not listed or _digest(key) not in listed}
+            self._cached_for = version
+        return self._uncovered
+
+    def keys_without_backup(self) -> int:
+        """A key with several materials counts once."""
+        return len({(kind, name[:KEY_NAME_BYTES] if kind is FactKind.KEY else name) for kind, name in self.uncovered()})
+
+    def needs_backup(self, record: Fact) -> bool:
+        """False for the records of session keys, of unfinished creations and of backups themselves."""
+        if record.kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES):
+            stored = self._state.objects.by_name.get(record.name)
+            return bool(stored and stored.attributes and not read_extra(stored.attributes).is_session_key)
+        if record.kind is FactKind.OBJECT:
+            return not record.name.startswith(BACKUP_RECORDS) and not self._state.store.is_withheld(record)
+        return (record.kind, record.content) != (FactKind.OBJECT_DELETED, SESSION_KEY_TOMBSTONE)
+
+    async def write_receipt(self, contents: BackupContents) -> list[Fact]:
+        """Stores and returns the records that list the keys in the officer's file. Raises `HsmRefusal`."""
+        digests, records = sorted(map(_digest, contents.keys)), []
+        for number, start in enumerate(range(0, len(digests), RECEIPT_KEYS_MAX)):
+            receipt = _Receipt(contents.recovery_key, digests[start : start + RECEIPT_KEYS_MAX])
+            records.append(await self._state.say(FactKind.OBJECT, RECEIPT % number, msgspec.msgpack.encode(receipt)))
+        return records
+
+    def _receipted(self, recovery_key: str) -> Iterator[bytes]:
+        for number in count():
+            if (record := self._state.store.get(FactKind.OBJECT, RECEIPT % number)) is None:
+                return
+            if (receipt := content_of(record, _Receipt)).recovery_key == recovery_key:
+                yield from receipt.digests
+
+    def _is_key(self, record: Fact) -> bool:
+        if not has_key(record) or (is_kmip_object(record) and record.version >= KMIP_DESTRUCTION_STEP):
+            return False
+        # A backup that has a KMIP object also has the key that encrypts it.
+        return (record.kind, record.name[:KEY_NAME_BYTES]) != (FactKind.KEY, KMIP_KEY) and self.needs_backup(record)
+
+
+def _digest(key: RecordId) -> bytes:
+    return hashlib.sha256(bytes([key[0]]) + key[1]).digest()[:DIGEST_BYTES]

@@ -1,0 +1,92 @@
+"""Gives the keys of custom key stores new material after a rotation, because earlier backups open the old one.
+
+The material is generated just before a backup, and is *held*: it doesn't encrypt until a record releases it. That needs
+a backup that has it, or the cluster's loss would lose data under a key that was backed up. It also needs every member
+to have it, because a member without it would call valid ciphertexts invalid. A release is never undone.
+"""
+
+from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from keycluster.cluster.environment import Clock
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
+from keycluster.node.hsm.facts import KMIP_KEY, RecordId, content_of, masking_generation, material_name
+from keycluster.node.hsm.state.certificates import Lookup
+from keycluster.node.hsm.state.member_reports import reported_version
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.token.interface import Token, TokenError
+
+HELD: Final = b"held"
+"""The `request_id` of a material that needs a release. A KMS request's id has 16 bytes."""
+RELEASED: Final = b"released/"
+"""The prefix of the material's name in the name of the `OBJECT` record that releases it."""
+BATCH: Final = 32
+
+
+def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fact]:
+    """Returns those of a key's materials that aren't held."""
+    return {
+        name: record
+        for name, record in materials.items()
+        if lookup(FactKind.OBJECT, RELEASED + name) is not None or content_of(record, KeyFact).request_id != HELD
+    }
+
+
+class FreshMaterial:
+    """Generates and releases the new materials."""
+
+    def __init__(self, state: ReplicatedState, others: PeerConnections, *, token: Token, clock: Clock) -> None:
+        self._state = state
+        self._others = others
+        self._token = token
+        self._clock = clock
+        self._place = -1
+        self._exposed: list[bytes] = []
+
+    def exposed_keys(self) -> list[bytes]:
+        """Returns the keys that still encrypt with material from before the last rotation."""
+        state = self._state
+        if state.chain.generation and self._place != state.store.last_place:
+            self._place = state.store.last_place
+            self._exposed = [k for k in state.keys if k != KMIP_KEY and not released(self._fresh(k), state.store.get)]
+        return self._exposed
+
+    async def generate(self, *, seconds_max: float) -> None:
+        """Generates as many of the missing materials as time and capacity allow."""
+        state, until = self._state, trio.current_time() + seconds_max
+        # An older member would encrypt with held material.
+        if any(reported_version(state, node) < hsm_features.HELD_MATERIAL.since for node in state.others()):
+            return
+        with suppress(TokenError, HsmRefusal):  # A full token or disk must not prevent the backup.
+            for key in self.exposed_keys():
+                is_behind = self._token.masking_generation != state.chain.generation or self._others.lacking
+                if is_behind or trio.current_time() >= until:
+                    return
+                if key in state.keys and not self._fresh(key):
+                    await state.new_key(key, request_id=HELD, made_at=self._clock.wall(), is_additional=True)
+                    await self._others.tell(list(self._fresh(key).values()))
+
+    async def release(self, uncovered: Callable[[], Container[RecordId]], *, seconds_max: float) -> None:
+        """Releases the materials that a backup and all members have. Raises `HsmRefusal` if the disk is full."""
+        state, others, until = self._state, self._others, trio.current_time() + seconds_max
+        if state.others().keys() - others.reached:
+            return
+        held = (record for key in self.exposed_keys() for record in self._fresh(key).values())
+        ready = [record for record in held if (record.kind, record.name) not in uncovered()]
+        for start in range(0, len(ready), BATCH):
+            batch = ready[start : start + BATCH]
+            if trio.current_time() >= until or (await others.spread(*batch)).missing:
+                return
+            releases = [state.sign(FactKind.OBJECT, RELEASED + material_name(record)) for record in batch]
+            await state.learn(releases)
+            await others.tell(releases)
+
+    def _fresh(self, key: bytes) -> dict[bytes, Fact]:
+        materials, generation = self._state.keys.get(key, {}), self._state.chain.generation
+        return {name: record for name, record in materials.items() if masking_generation(record) >= generation}
