@@ -37,6 +37,7 @@ from keycluster.node.data_directory import BACKUP_NAME
 from keycluster.node.issuers.fetcher import IssuerKeyFetcher
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
+from keycluster.node.key_stores.inventory import KeyStoreInventory
 from keycluster.node.key_stores.monitor import KeyStoreMonitor
 from keycluster.node.links.supervisor import RegionLinks
 from keycluster.node.membership.admission import Admitter
@@ -94,6 +95,7 @@ class NodeServices:
         consensus.subscribe(self._connector)
         self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=server.key_stores)
         self._key_stores = KeyStoreMonitor(node=config.node, consensus=consensus, sessions=server.key_stores)
+        self._inventory = KeyStoreInventory(node=config.node, consensus=consensus, sessions=server.key_stores)
         self._issuer_keys = IssuerKeyFetcher(
             node=config.node, consensus=consensus, keyring=keyring, dial=environment.dial_https
         )
@@ -174,6 +176,7 @@ class NodeServices:
             dial_https=environment.dial_https,
             links=self.links.describe,
             key_warnings=self.key_problems.warnings,
+            key_stores=self._inventory.status,
             key_store_warning=self._key_stores.warning,
             condition=condition,
             request_self_test=request_self_test,
@@ -272,6 +275,7 @@ class NodeServices:
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
             ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
             ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),
+            ActorSpec("key store inventory", self._inventory.run, OnFailure.RESTART),
             ActorSpec("issuer keys", self._issuer_keys.run, OnFailure.RESTART),
             ActorSpec("region links", self.links.run, OnFailure.RESTART),
             ActorSpec("multi-Region problems", self.key_problems.run, OnFailure.RESTART),

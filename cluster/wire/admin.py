@@ -94,6 +94,19 @@ class BackupExposure(Shape, frozen=True, kw_only=True):
     """Whether recent writes aren't counted yet. An approximate number of keys is never 0."""
 
 
+class KeyStoreProtection(Shape, frozen=True, kw_only=True):
+    """The key material of a custom key store, according to its HSMs. Only the leader asks them."""
+
+    custom_key_store_id: str
+    keys_without_backup: int | None = None
+    """The keys of its HSM cluster that no backup has, including other clients' keys. Absent if that is unknown."""
+    has_automatic_backups: bool = False
+    keys_missing: int | None = None
+    """The KMS keys whose material no usable HSM has, unless they are pending deletion. Absent if that is unknown."""
+    missing_key_ids: tuple[str, ...] = ()
+    """The first 20 of them."""
+
+
 class BackupStatus(Shape, frozen=True, kw_only=True):
     """The region's recovery key and its newest verified backup."""
 
@@ -108,8 +121,8 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """Absent if the region has no archive."""
     exposure: BackupExposure | None = None
     """Absent if the node runs release 0.3.0 or an older one."""
-    has_keys_in_hsms: bool | None = None
-    """Whether a custom key store has keys, whose material only HSM backups have. Absent before release 0.5.0."""
+    key_stores: tuple[KeyStoreProtection, ...] | None = None
+    """The custom key stores that have keys, whose material only HSM backups have. Absent before release 0.5.0."""
 
     @property
     def is_archived(self) -> bool:

@@ -1,7 +1,7 @@
 """Reports whether the region could be restored: its recovery key and its newest verified backup."""
 
 from keycluster.cluster import features
-from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.backups import (
     load_current_backup,
     load_recovery_key,
@@ -9,11 +9,14 @@ from keycluster.cluster.schema.region.backups import (
 )
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus
+from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus, KeyStoreProtection
 
 
 def backup_status(
-    state: StateReader, archive: ArchiveStatus | None = None, exposure: BackupExposure | None = None
+    state: StateReader,
+    archive: ArchiveStatus | None = None,
+    exposure: BackupExposure | None = None,
+    key_stores: tuple[KeyStoreProtection, ...] | None = None,
 ) -> BackupStatus:
     """Returns the region's recovery key and the time of its last verified backup."""
     key, last = load_recovery_key(state), load_current_backup(state)
@@ -25,5 +28,5 @@ def backup_status(
         last_backup=None if last is None else last.taken / SECOND,
         archive=archive,
         exposure=exposure,
-        has_keys_in_hsms=bool(state.scan(Table.STORE_KEYS, limit=1)),
+        key_stores=key_stores,
     )

@@ -12,6 +12,7 @@ from keycluster.cluster.wire.admin import (
     Authority,
     BackupExposure,
     DescribeRotationResponse,
+    KeyStoreProtection,
     NodeWarning,
     RegionLink,
     SealStatus,
@@ -132,7 +133,14 @@ CASES = [
     ({"condition": condition(inspection=None)}, "theft", "unknown", "couldn't inspect"),
     ({"backups": backups(last_backup=NOW - 4 * DAY_S)}, "backups", "warning", "4 days old"),
     ({"backups": backups(exposure=BackupExposure())}, "backups", "unknown", "still counting"),
-    ({"backups": backups(has_keys_in_hsms=True)}, "backups", "unknown", "keys in custom key stores"),
+    *(
+        ({"backups": backups(key_stores=(KeyStoreProtection(custom_key_store_id="cks", **fields),))}, "backups", *found)
+        for fields, *found in (
+            ({}, "unknown", "keys in custom key store cks"),
+            ({"keys_without_backup": 2, "keys_missing": 0}, "warning", "2 keys without a backup"),
+            ({"keys_without_backup": 0, "keys_missing": 1, "missing_key_ids": ("k1",)}, "critical", "1 KMS key: k1"),
+        )
+    ),
     ({"backups": backups(records_backups=False)}, "backups", "unknown", "doesn't count"),
     (
         {"backups": backups(archive=ARCHIVE, exposure=BackupExposure(keys=1, oldest=NOW - 600))},

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from keycluster.client.command_lines import cli
-from keycluster.cluster.wire.admin import BackupStatus, NodeStatusResponse
+from keycluster.cluster.wire.admin import BackupStatus, KeyStoreProtection, NodeStatusResponse
 from keycluster.health.findings import Finding, Severity, counted, duration
 from keycluster.health.limits import AUDIT_DELAY_S_MAX, BACKUP_AGE_S_MAX, UNARCHIVED_S_MAX, UNSIGNED_S_MAX
 from keycluster.health.region import RegionHealth, age_s
@@ -49,12 +49,35 @@ def backups(region: RegionHealth) -> Iterator[Finding]:
             yield Finding(Severity.WARNING, problem, remedy, nodes=(node,), is_setup=True)
     if not found:
         yield from _exposure(status, status.backups)
-    if status.backups.has_keys_in_hsms is None:
+    if status.backups.key_stores is None:
         problem = "the leader's release is too old to tell whether any keys are in HSMs"
         yield Finding(Severity.UNKNOWN, problem, "Finish the upgrade.", topic="hsm")
-    elif status.backups.has_keys_in_hsms:
-        problem = "the material of keys in custom key stores, which only the backups of their HSM clusters have"
-        remedy = "Have each cluster's officer check its backups with `keycluster hsm status`."
+    for store in status.backups.key_stores or ():
+        yield from _key_store(store)
+
+
+def _key_store(store: KeyStoreProtection) -> Iterator[Finding]:
+    name = f"custom key store {store.custom_key_store_id}"
+    if store.keys_missing:
+        more = " and others, which the leader's log names" if store.keys_missing > len(store.missing_key_ids) else ""
+        yield Finding(
+            Severity.CRITICAL,
+            f"the usable HSMs of {name} lack the material of {counted(store.keys_missing, 'KMS key')}: "
+            f"{', '.join(store.missing_key_ids)}{more}",
+            "Have its officer start all members, or restore a backup that has them. If there is none, their data is "
+            "lost: schedule their deletion.",
+            topic="hsm",
+        )
+    if store.keys_without_backup:
+        problem = f"the HSM cluster of {name} has {counted(store.keys_without_backup, 'key')} without a backup"
+        if store.has_automatic_backups:
+            yield Finding(Severity.ADVICE, problem, "Its next automatic backup is due within a minute.", topic="hsm")
+        else:
+            remedy = "Have its officer check `keycluster hsm backup status`, and enable automatic backups."
+            yield Finding(Severity.WARNING, problem, remedy, is_setup=True, topic="hsm")
+    if store.keys_without_backup is None or store.keys_missing is None:
+        problem = f"the material of the keys in {name}, about which not all of its HSMs have told the leader"
+        remedy = "Connect the store, and start or upgrade its HSMs. Or have its officer run `keycluster hsm status`."
         yield Finding(Severity.UNKNOWN, problem, remedy, topic="hsm")
 
 

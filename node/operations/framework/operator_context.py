@@ -16,6 +16,7 @@ from keycluster.cluster.state_machine.audit.journal import receipt_of
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, RunningTime
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.admin import KeyStoreProtection
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.archive.status import ArchiverCondition
 from keycluster.node.backup.producer import BackupProducer
@@ -69,6 +70,7 @@ class OperatorContext:
     dial_https: DialHttps = no_https
     links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
     key_warnings: Callable[[], tuple[str, ...]] = tuple
+    key_stores: Callable[[], tuple[KeyStoreProtection, ...]] = tuple
     key_store_warning: Callable[[], str] = str
     condition: Callable[[], admin.NodeCondition] = admin.NodeCondition
     """Its warnings are only those of the member and of the self-test."""

@@ -15,27 +15,10 @@ from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node.key_stores import deletions
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.sessions import KeyStoreSessions
-from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
-from keycluster.node.operations.handlers.key_stores.stores import create_key_in_store
 from keycluster.node.system.environment import real_environment
 from tests.support.applying_context import NODE, ApplyingContext
-from tests.support.node.key_stores.tenant_region import TenantRegion, are_ready, tenant_region
+from tests.support.node.key_stores.tenant_region import TenantRegion, are_ready, create_key, tenant_region
 from tests.support.store_machine import StoreMachine
-
-
-async def create_key(region: TenantRegion, sessions: KeyStoreSessions, store: str) -> KeyId:
-    """Creates a key at the HSMs and then in the region."""
-    call = region.call("CreateKey", None)
-    call.request_id = region.cluster.environment.entropy.random_bytes(16)
-    ask = create_key_in_store(call, store, "", None, ())
-    assert isinstance(ask, KeyStoreRequest)
-    deadline = trio.current_time() + 20
-    while not sessions.is_ready(store):  # `until_ready` also returns once there are links at all.
-        await sessions.until_ready(store, deadline=deadline)
-    _, answers = await sessions.ask_all(store, ask.requests, request_ids=[call.request_id], deadline=deadline)
-    body = ask.then(answers)  # type: ignore[arg-type]
-    region.machine.ok(body)
-    return KeyId(body.key_id)
 
 
 def complete_deletion(region: TenantRegion, key: KeyId) -> None:

@@ -25,7 +25,7 @@ def condition(**changes):
 
 
 def backups(**changes):
-    fields = {"recovery_key": "k", "records_backups": True, "last_backup": NOW, "has_keys_in_hsms": False}
+    fields = {"recovery_key": "k", "records_backups": True, "last_backup": NOW, "key_stores": ()}
     return BackupStatus(**fields | {"exposure": BackupExposure(keys=0, materials=0)} | changes)
 
 

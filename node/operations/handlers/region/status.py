@@ -70,7 +70,9 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         answered_by=call.server,
         audit_drained=tuple(drained_nodes(context.view)),
         region_id=context.region_record.region_id or None,
-        backups=backup_status(context.view, archive_status(context.view, node.archiver()), node.exposure()),
+        backups=backup_status(
+            context.view, archive_status(context.view, node.archiver()), node.exposure(), node.key_stores()
+        ),
         links=links,
         seals=node.seals(),
         listeners=node.listeners,

@@ -19,6 +19,7 @@ from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import Outcome, decode_command
 from keycluster.cluster.schema.key_stores.records import KeyStoreRecord, load_key_store
+from keycluster.cluster.types import KeyId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire import operations as wire
@@ -28,6 +29,8 @@ from keycluster.node.key_stores.access import open_access
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import KeyStoreSessions
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+from keycluster.node.operations.handlers.key_stores.stores import create_key_in_store
 from tests.support.applying_context import NODE, ApplyingContext
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
@@ -173,6 +176,21 @@ class TenantRegion(ApplyingContext):
 
     def disconnect(self, store_id: str) -> None:
         self.write("DisconnectCustomKeyStore", wire.DisconnectCustomKeyStoreRequest(custom_key_store_id=store_id))
+
+
+async def create_key(region: TenantRegion, sessions: KeyStoreSessions, store: str) -> KeyId:
+    """Creates a key at the HSMs and then in the region."""
+    call = region.call("CreateKey", None)
+    call.request_id = region.cluster.environment.entropy.random_bytes(16)
+    ask = create_key_in_store(call, store, "", None, ())
+    assert isinstance(ask, KeyStoreRequest)
+    deadline = trio.current_time() + 20
+    while not sessions.is_ready(store):  # `until_ready` also returns once there are links at all.
+        await sessions.until_ready(store, deadline=deadline)
+    _, answers = await sessions.ask_all(store, ask.requests, request_ids=[call.request_id], deadline=deadline)
+    body = ask.then(answers)  # type: ignore[arg-type]
+    region.machine.ok(body)
+    return KeyId(body.key_id)
 
 
 def are_ready(sessions: KeyStoreSessions, count: int) -> bool:
