@@ -24,7 +24,8 @@ class Reader:
 
     def __init__(self, home, variables, stack):
         self._home, self._variables, self._stack = home, variables, stack
-        self.names = {f"hsm-{az}.example.net:7400": free_address() for az in "abc"} | {"/root": str(home)}
+        self.names = {"/mnt/hsm-backups": str(home / "backups")}
+        self.names |= {f"hsm-{az}.example.net:7400": free_address() for az in "abc"} | {"/root": str(home)}
         self._password = self._cluster = ""
 
     def run(self, command, place):
