@@ -128,7 +128,7 @@ async def change_alias(client: KeyClient, alias: str, *, to: str | None, checks_
             if calls.unavailable is None:
                 checked = f"The audit trail's recent uses of the old key ({calls.checked:,}) were checked."
                 effect = " ".join((effect, checked, *calls.omissions))
-            risks += tuple(_denied_callers(calls, old_arn=metadata and metadata.arn))
+            risks += tuple(_denied_callers(calls, old_arn=metadata.arn if metadata else None))
     return Impact(
         target=f"{alias}, which names key {key}" if key else alias,
         effect=effect,
