@@ -285,7 +285,8 @@ class Model:
     async def _drop_stranded(self) -> None:
         """A member that missed a rotation can learn of it only from one that it knows."""
         rotated = {node.config.node for node in self.living.values() if self.has_rotated(node)}
-        if not rotated:
+        # A new member has no users yet if its only peer is lost before the first poll.
+        if not any(node.crypto_users.find(self.guest.user) for node in self.living.values() if self.has_rotated(node)):
             await self.restore()
             return
         for place, node in list(self.living.items()):
