@@ -95,7 +95,7 @@ def check_shares_place(options: argparse.Namespace, output: Output) -> None:
 def new_key(options: argparse.Namespace, output: Output) -> int:
     """Returns exit status 1 if a member hasn't acknowledged the new recovery key."""
     check_shares_place(options, output)
-    threshold, count = options.shares
+    (threshold, count), journal = options.shares, _journal(options.tenant)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
         tenant, entropy = officer.tenant, environment.entropy
@@ -106,7 +106,10 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
             hint = "--replace creates another. Earlier backups still need the earlier shares"
             raise CommandFailed("the cluster has a recovery key already", hint=hint)
         key = generate_recovery_key(tenant, shared.key, threshold=threshold, shares=count, entropy=entropy)
-        version = max(environment.clock.wall() // SECOND, 1 if current is None else current.version + 1)
+        # Rule H2: the version also exceeds all that this tenant directory has used. Otherwise a key that was set with a
+        # fast clock, and that only an absent member has, would replace this one when that member returns.
+        latest_s = max([environment.clock.wall() // SECOND, *(entry.time for entry in journal)])
+        version = max(latest_s + len(journal), 1 if current is None else current.version + 1)
         request = SetRecoveryKey(tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key, version=version))
         async with upgraded_link(officer) as link:
             await link.have_approved(request)
