@@ -17,7 +17,7 @@ from typing import Any
 from keycluster.cluster.dialling.clock import monotonic
 
 PLATFORM: str = sys.platform
-"""For messages, and for rejecting server commands. Tests replace it."""
+"""The operating system, for messages and for rejecting server commands. Tests replace it."""
 
 _NO_UNNAMED_FILES = {errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL}
 _FATAL_SIGNALS = (

@@ -55,7 +55,7 @@ class HsmMember:
     az: str
     address: str
     identity_key: bytes
-    """SubjectPublicKeyInfo, DER."""
+    """The member's public key (SubjectPublicKeyInfo, DER)."""
 
 
 @dataclass(slots=True)

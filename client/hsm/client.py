@@ -78,7 +78,10 @@ INCOMPLETE_TEXT: Final = (
 )
 
 _TRY_ANOTHER: Final = (HsmCode.KEY_NOT_FOUND, HsmCode.USER_NOT_FOUND, HsmCode.TOO_FEW_COPIES, HsmCode.NOT_ENABLED)
-"""Errors of a member that may lag or be partitioned. They are final once every reachable member has been tried."""
+"""The errors after which the client tries another member, because this one may lag or be partitioned.
+
+They are final once every reachable member has been tried.
+"""
 
 T = TypeVar("T")
 
@@ -94,7 +97,9 @@ class HsmClient:
     """
 
     def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:
-        """`timeout_s` limits each call, including its login and its wait for a free connection.
+        """Creates a client, without connecting yet.
+
+        `timeout_s` limits each call, including its login and its wait for a free connection.
 
         The members share that time, so allow at least five times as long as the slowest operation takes.
 
@@ -110,7 +115,7 @@ class HsmClient:
         """The current login and its number, which is 0 if there is none."""
         self._logins = 0
         self._other_login: LogInCryptoUser | None = None
-        """While a password change isn't known to have reached all members: the password that some may have instead."""
+        """The other password to try while a password change isn't known to have reached all members."""
         self._has_connected = False
         self._discover_at = 0.0
         self._start_process()
@@ -189,7 +194,10 @@ class HsmClient:
         return found
 
     def listing(self) -> Objects:
-        """Returns all `objects`, and `is_complete`: false if every member that responds is behind or cut off."""
+        """Returns all objects that the user can see, and whether that list is complete.
+
+        It isn't if every member that responds is behind or cut off.
+        """
         found: list[ObjectInfo] = []
         is_complete = True
         while True:
@@ -201,7 +209,7 @@ class HsmClient:
                 return Objects(tuple(found), is_complete)
 
     def _best_page(self, request: ListObjects) -> Objects:
-        """Returns a page of a complete list or, after one round through the members, the longest incomplete one."""
+        """Returns a page of objects from a member whose list is complete, or else the longest page of any member."""
         incomplete: dict[MemberAddress, Objects] = {}
 
         def send(connection: Connection, timeout_s: float) -> Objects:
@@ -352,7 +360,10 @@ class HsmClient:
         return self._run(lambda connection, timeout_s: connection.call(request, timeout_s=timeout_s))
 
     def _write(self, request: HsmRequest) -> Spread:
-        """An attempt may have had an effect although a later member refuses. The error then says so."""
+        """Sends an update, with failover between members.
+
+        If it fails, but an earlier attempt may have had an effect, the error says so.
+        """
         effects: list[HsmRefusal] = []
         unanswered: set[str] = set()
 
@@ -526,7 +537,10 @@ class HsmClient:
             connection.close()
 
     def _take_idle(self, member: MemberAddress) -> Connection | None:
-        """Discards connections that the member has closed, so that one which has restarted isn't taken for lost."""
+        """Takes an idle connection to the member from the pool, if there is one.
+
+        It discards those that the member has closed, so that a member which has restarted isn't taken for lost.
+        """
         with self._lock:
             for index in reversed(range(len(self._idle))):
                 if self._idle[index].member == member:
@@ -549,7 +563,7 @@ def _may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
 
 
 def _final_refusal(errors: Sequence[Exception], *, is_late: bool) -> HsmRefusal | None:
-    """Returns the refusal with which a call fails after these errors of one round, or None if it may try again."""
+    """Returns the error to raise after all members were tried and gave these errors, or None to try them again."""
     refusals = [error for error in errors if isinstance(error, HsmRefusal)]
     if refusals and not _may_succeed_elsewhere(refusals[-1]):
         return refusals[-1]

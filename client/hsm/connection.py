@@ -31,12 +31,15 @@ from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 READ_BYTES: Final = 65_536
 _VERSION_TAG: Final = 0xA0
 _FIELDS_BEFORE_KEY: Final = 5
-"""Serial number, signature algorithm, issuer, validity and subject (RFC 5280, 4.1)."""
+"""The number of a certificate's fields before its public key.
+
+They are the serial number, signature algorithm, issuer, validity and subject (RFC 5280, 4.1).
+"""
 _LONG_LENGTH: Final = 0x80
 
 Result = HsmMessage | HsmRefusal
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
-"""One system call for each check, where the default selector needs four."""
+"""The selector that checks whether a socket is readable. It needs one system call, where the default needs four."""
 
 
 class ConnectionLost(Exception):
@@ -47,16 +50,16 @@ class Connection:
     """A connection to one member."""
 
     deadline = math.inf
-    """The end of the call that is using the connection. It shortens each request's timeout."""
+    """The deadline of the call that is using the connection. It shortens each request's timeout."""
 
     def __init__(self, member: MemberAddress, tls: ssl.SSLContext, *, timeout_s: float) -> None:
         """Connects and verifies the member's identity. Raises `ConnectionLost`."""
         self.member = member
         self.tls = tls
         self.login = 0
-        """The number of the client's login that this connection has repeated. 0 means none."""
+        """The sequence number of the client's login that is in effect on this connection, or 0 for none."""
         self.link_version = 0
-        """The member's, once the client has logged in."""
+        """The member's protocol version, which is known once the client has logged in."""
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
         deadline = monotonic() + timeout_s
         host, _, port = member.address.rpartition(":")
@@ -76,7 +79,10 @@ class Connection:
         self._socket.close()
 
     def is_closed_by_member(self) -> bool:
-        """Only for an idle connection: a member sends nothing unasked, so anything to read is the end of the stream."""
+        """Whether the member has closed this connection, which must be idle.
+
+        A member sends nothing unasked, so anything to read is the end of the stream.
+        """
         with _Selector() as selector:
             selector.register(self._socket, selectors.EVENT_READ)
             return bool(selector.select(0))
@@ -115,7 +121,7 @@ class Connection:
 
 
 def seconds_until(deadline: float) -> float:
-    """Returns a socket's timeout. It is never 0, which would make the socket non-blocking."""
+    """Returns the time until the deadline, as a socket's timeout. It is never 0, which would mean non-blocking."""
     return max(deadline - monotonic(), 0.001)
 
 

@@ -31,7 +31,10 @@ class MemberAddress(Struct, frozen=True):
     node: NodeId
     address: str
     identity_key: bytes
-    """SubjectPublicKeyInfo, DER. It is pinned, because the tenant's CA also certifies clients."""
+    """The member's public key (SubjectPublicKeyInfo, DER).
+
+    It is pinned, because the tenant's CA also certifies clients.
+    """
 
 
 class _File(Struct, frozen=True):
@@ -52,7 +55,7 @@ class HsmCredentials:
     path: Path | None = None
     """The file that these were read from. A client reads it again if it has been replaced and a call would fail."""
     digest: bytes = b""
-    """SHA-256 of that file's content."""
+    """The SHA-256 digest of the credentials file's content."""
 
 
 def read_credentials(path: Path) -> HsmCredentials:

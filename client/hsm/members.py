@@ -18,12 +18,18 @@ class KnownMembers:
 
     def __init__(self, listed: Sequence[MemberAddress]) -> None:
         self.addresses = list(listed)
-        """In the order in which to try them. An update replaces the list, so it can be read without a lock."""
+        """The members' addresses, in the order in which to try them.
+
+        An update replaces the list, so it can be read without a lock.
+        """
         self._listed = tuple(listed)
         self._records: dict[NodeId, tuple[int, MemberFact]] = {}
 
     def replace_listed(self, listed: Sequence[MemberAddress]) -> None:
-        """Starts again from a new file. After a restore, the old records describe none of the members."""
+        """Replaces all known members by those of a new credentials file.
+
+        The records learnt so far are dropped, because after a restore they describe none of the members.
+        """
         self.addresses, self._listed, self._records = list(listed), tuple(listed), {}
 
     def learn(self, records: Iterable[Fact]) -> None:

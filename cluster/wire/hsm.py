@@ -42,13 +42,13 @@ class HsmRole(StrEnum):
     """The role of a connection, which determines the operations that it may call."""
 
     OFFICER = "officer"
-    """Manages members, users and orphaned keys. Can't use a key."""
+    """The cluster's administrator, who manages members, users and orphaned keys, but can't use a key."""
     USER = "user"
-    """Creates and uses keys. `kmsuser` has this role."""
+    """A user that creates and uses the keys of a custom key store. `kmsuser` has this role."""
     MEMBER = "member"
     """Another HSM node of the cluster. It may only replicate the shared state."""
     APPLICATION = "application"
-    """Has a crypto user's certificate, but hasn't logged in. It may only list that user's objects."""
+    """A client that has a crypto user's certificate, but hasn't logged in. It may only list that user's objects."""
     CRYPTO_USER = "crypto-user"
     """Creates and uses application keys. It can't see the keys of `USER`, nor can `USER` see its keys."""
 

@@ -56,12 +56,15 @@ def possible_mechanisms(key_type: KeyType) -> tuple[int, ...]:
 
 
 def allowed_mechanisms(key_type: KeyType, listed: Sequence[int]) -> Sequence[int]:
-    """An AES key without a list has only GCM, because CBC or CTR could forge GCM under the same key."""
+    """Returns the PKCS #11 mechanisms that a key allows: those `listed`, or else the default for its type.
+
+    An AES key's default is only GCM, because CBC or CTR could forge GCM under the same key.
+    """
     return listed or ((int(CKM.AES_GCM),) if key_type.is_aes else possible_mechanisms(key_type))
 
 
 def is_allowed(key_type: KeyType, listed: Sequence[int], operation: Operation) -> bool:
-    """Returns whether one of a key's mechanisms stands for an operation that fits the key's type."""
+    """Whether a key's allowed PKCS #11 mechanisms permit an operation, which must fit the key's type."""
     if not listed and not key_type.is_aes:
         return True
     known = filter(None, map(KEY_MECHANISMS.get, allowed_mechanisms(key_type, listed)))

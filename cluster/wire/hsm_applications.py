@@ -28,27 +28,33 @@ CRYPTO_USER: Final = "crypto-user/"
 """The prefix of the name in an application's certificate. See `certificate_name`."""
 CRYPTO_USER_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,39}\Z"
 SHARED_WITH_PATTERN: Final = rf"{CRYPTO_USER_PATTERN}|\Akmip/[A-Za-z0-9_.-]{{1,59}}\Z"
-"""A key can be shared with a crypto user, or with a KMIP client or group."""
+"""The pattern for the name of a shared key's recipient: a crypto user, or a KMIP client or group."""
 CRYPTO_USERS_MAX: Final = 1_024
 OBJECTS_PER_USER_MAX: Final = 4_096
 OBJECTS_MAX: Final = 32_768
 SHARES_MAX: Final = 64
 """The maximum number of users that one key is shared with."""
 CONNECTIONS_PER_USER_MAX: Final = 512
-"""The limit at each member. A process has one connection, and one more for each concurrent call."""
+"""The maximum number of one crypto user's connections to each member.
+
+A process has one connection, and one more for each concurrent call.
+"""
 LABEL_CHARS_MAX: Final = 255
 ID_BYTES_MAX: Final = 255
 EXTRA_BYTES_MAX: Final = 4_096
 CERTIFICATE_BYTES_MAX: Final = 16_384
 WRAPPED_BYTES_MAX: Final = 8_192
 OBJECTS_PER_PAGE: Final = 32
-"""32 of the largest objects fit into a frame."""
+"""The number of objects in one page of a listing. This many of the largest objects fit into a frame."""
 ATTEMPTS_MAX: Final = 64
 MECHANISMS_MAX: Final = 64
 
 CryptoUserName = Annotated[str, Meta(pattern=CRYPTO_USER_PATTERN)]
 MechanismList = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**32 - 1)], ...], Meta(max_length=MECHANISMS_MAX)]
-"""CKA_ALLOWED_MECHANISMS (`hsm_allowed_mechanisms.py`). Empty means the default. Link version 2 ignores it."""
+"""The mechanisms that a key allows (CKA_ALLOWED_MECHANISMS, `hsm_allowed_mechanisms.py`).
+
+Empty means the default. Link version 2 ignores it.
+"""
 
 _LOGGED_IN: Final = (HsmRole.CRYPTO_USER,)
 _OFFICER: Final = (HsmRole.OFFICER,)
@@ -56,7 +62,7 @@ _MEMBER: Final = (HsmRole.MEMBER,)
 
 
 class ContentType(StrEnum):
-    """The content of an object that isn't in the tokens. Link version 2 has only certificates."""
+    """The kind of a stored object that isn't a private or secret key. Link version 2 has only certificates."""
 
     CERTIFICATE = "certificate"
     PUBLIC_KEY = "public-key"
@@ -90,20 +96,20 @@ class ObjectInfo(HsmMessage, frozen=True, gc=False):
     owner: str
     attributes: Attributes
     key_type: KeyType | None
-    """None unless the object is a private or secret key."""
+    """The key's type, or None unless the object is a private or secret key."""
     usage: int
     """The key's `Usage` flags."""
     public: bytes
     """The public key (SubjectPublicKeyInfo) or the certificate in DER, or the data. Empty for a secret key."""
     is_imported: bool
     created_at: int
-    """Nanoseconds since the Unix epoch."""
+    """The object's creation time, in nanoseconds since the Unix epoch."""
     shared_with: tuple[str, ...] = ()
-    """Shown only to the owner and the officer."""
+    """The users that the key is shared with. Shown only to the owner and the officer."""
     mechanisms: MechanismList = ()
     decrypts_pkcs1: bool = False
     content_type: ContentType = ContentType.CERTIFICATE
-    """Applies only if `key_type` is None."""
+    """Whether the object is a certificate, a public key or data. Applies only if `key_type` is None."""
 
     @property
     def is_certificate(self) -> bool:
@@ -124,7 +130,7 @@ class Creation(HsmMessage, frozen=True, gc=False):
     """Makes the creation of an object safe to retry at another member."""
 
     nonce: KeyName
-    """Random, and new for each attempt."""
+    """A random value from which the object's name is derived. It is new for each attempt."""
     abandoned: Annotated[tuple[Attempt, ...], Meta(max_length=ATTEMPTS_MAX)] = ()
     """Earlier attempts that got no response. Their objects are deleted, so that only one has the label."""
 
@@ -151,14 +157,14 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
 
     after: Annotated[bytes, Meta(max_length=16)] = b""
     link_version: int = 2
-    """The caller's. Objects that it couldn't decode are left out."""
+    """The caller's protocol version. Objects that it couldn't decode are left out."""
 
 
 class Objects(HsmMessage, frozen=True, gc=False):
     objects: tuple[ObjectInfo, ...]
-    """Fewer than `OBJECTS_PER_PAGE` means that there are no more."""
+    """One page of objects. Fewer than `OBJECTS_PER_PAGE` means that there are no more."""
     is_complete: bool = True
-    """False if other members may have objects that this one lacks. Link version 4."""
+    """Whether the list is complete: false if other members may have objects that this one lacks. Link version 4."""
 
 
 class GenerateKey(HsmRequest, frozen=True, gc=False):
@@ -194,7 +200,7 @@ class ImportWrappedKey(HsmRequest, frozen=True, gc=False):
     attributes: Attributes
     wrapped: Annotated[bytes, Meta(max_length=WRAPPED_BYTES_MAX)]
     public_key: Annotated[bytes, Meta(max_length=1_024)]
-    """SubjectPublicKeyInfo (DER), which must match the private key. Empty for a secret key."""
+    """The imported key's public key (SubjectPublicKeyInfo, DER), which must match it. Empty for a secret key."""
     mechanisms: MechanismList = ()
 
 
@@ -232,7 +238,7 @@ class CopyKey(HsmRequest, frozen=True, gc=False):
     usage: int
     attributes: Attributes
     mechanisms: MechanismList = ()
-    """Empty keeps the original's."""
+    """The mechanisms that the copy allows. If empty, it keeps the original's."""
 
 
 class SetAttributes(HsmRequest, frozen=True, gc=False):
@@ -296,7 +302,7 @@ class SetCryptoUser(HsmRequest, frozen=True, gc=False):
     user: CryptoUserName
     password: Password
     is_new: bool
-    """If true, the user must not exist. If false, it must."""
+    """Whether to create the user, which then must not exist. If false, the user must exist."""
 
     def __repr__(self) -> str:
         return f"SetCryptoUser({self.user!r})"
@@ -355,7 +361,7 @@ class MaskingState(HsmMessage, frozen=True, gc=False):
     is_enabled: bool
     """Whether the responding member has the masking keys for application keys."""
     keys: tuple[tuple[int, str], ...] = ()
-    """The generation and purpose of each of its masking keys. Link version 3."""
+    """The generation and purpose of each masking key that the responding member has. Link version 3."""
     is_unrestricted: bool = False
     """Whether its token has a masking key of release 0.2.0, which allows every mechanism."""
 

@@ -20,7 +20,7 @@ RESTRICTIONS: Final[dict[int, bool]] = {
     CKA.COPYABLE: False,
     CKA.PRIVATE: True,
 }
-"""The restrictive value of each flag. No update or copy may give it up."""
+"""Maps each PKCS #11 flag that can restrict an object to its restrictive value, which no update or copy may undo."""
 
 
 class Extra(Struct, frozen=True, omit_defaults=True):
@@ -40,7 +40,10 @@ _decoder: Final = msgpack.Decoder(Extra)
 
 
 def read_extra(attributes: Attributes) -> Extra:
-    """Returns the defaults if `extra` is empty, or another program wrote it."""
+    """Decodes an object's further PKCS #11 attributes.
+
+    Returns the defaults if `extra` is empty, or another program wrote it.
+    """
     try:
         return _decoder.decode(attributes.extra)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
@@ -57,7 +60,11 @@ def is_private(attributes: Attributes) -> bool:
 
 
 def is_destroyable(attributes: Attributes) -> bool:
-    """A pair is deleted as a whole, so either key protects it. A session key must end with its session."""
+    """Whether CKA_DESTROYABLE lets the owner delete the object.
+
+    A key pair is deleted as a whole, so either key protects it. A session key is always destroyable, because it must
+    end with its session.
+    """
     extra = read_extra(attributes)
     return extra.is_session_key or CKA.DESTROYABLE not in restrictions(extra.attributes) | restrictions(
         extra.public_key

@@ -18,7 +18,7 @@ PublicKey = Annotated[bytes, Length(1, 1_024)]
 
 class HsmObjectCount(Shape, frozen=True, kw_only=True):
     kind: str
-    """Such as `key_store_keys`, `application_keys`, `kmip_objects` or `crypto_users`."""
+    """The kind of object, such as `key_store_keys`, `application_keys`, `kmip_objects` or `crypto_users`."""
     count: int
 
 
@@ -31,7 +31,7 @@ class HsmHealth(Shape, frozen=True, kw_only=True):
     unreached: tuple[str, ...] = ()
     """The members that the HSM has no connection to."""
     counts: tuple[HsmObjectCount, ...] = ()
-    """Empty if the HSM didn't respond, or runs a release before 0.4.0."""
+    """The HSM's number of objects of each kind. Empty if it didn't respond, or runs a release before 0.4.0."""
 
 
 class Hsm(Shape, frozen=True, kw_only=True):
@@ -92,7 +92,7 @@ class HsmCluster(Shape, frozen=True, kw_only=True):
     custom_key_store_id: str | None = None
     """The custom key store that uses this cluster, if any."""
     health: tuple[HsmHealth, ...] | None = None
-    """Only for the cluster in `health_of`. Empty unless its custom key store is connected."""
+    """Each member's health, only for the cluster in `health_of`. Empty unless its custom key store is connected."""
 
 
 class ListHsmClustersResponse(Shape, frozen=True, kw_only=True):

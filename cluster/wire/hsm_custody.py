@@ -20,7 +20,7 @@ _OFFICER: Final = (HsmRole.OFFICER,)
 
 
 class RecoveryKeyFact(HsmMessage, frozen=True, gc=False):
-    """The content of the `RECOVERY_KEY` record, which the officer signs."""
+    """The key to which the cluster's backups are encrypted, as stored in the officer-signed `RECOVERY_KEY` record."""
 
     public_key: bytes
     """The RSA-3072 key to which tokens wrap the masking keys (SubjectPublicKeyInfo, DER)."""
@@ -65,7 +65,7 @@ class ReadBackup(HsmRequest, frozen=True, gc=False):
 
 class BackupPart(HsmMessage, frozen=True, gc=False):
     content: bytes
-    """Empty at the end of the file."""
+    """The next bytes of the backup file. Empty at the end of the file."""
 
     def __repr__(self) -> str:
         return f"BackupPart({len(self.content)} bytes)"
@@ -85,23 +85,23 @@ class SetBackupStore(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
     place: Annotated[str, Meta(max_length=PLACE_CHARS_MAX)]
-    """An absolute path or `s3://BUCKET[/PREFIX]`. Empty for off."""
+    """The place for automatic backups: an absolute path or `s3://BUCKET[/PREFIX]`. Empty turns them off."""
     keep_days: Annotated[int, Meta(ge=1, le=KEEP_DAYS_MAX)] = KEEP_DAYS_MAX
 
 
 class BackupState(HsmMessage, frozen=True, gc=False):
-    """The backups of one member's keys. Link version 4."""
+    """One member's report on whether its keys are backed up, and whether automatic backups work. Link version 4."""
 
     keys_without_backup: int
     exposed_keys: int
-    """The key store keys that still encrypt with material from before the last rotation."""
+    """The number of custom key stores' keys that still encrypt with material from before the last rotation."""
     place: str
     keep_days: int
     trouble: str
     """The reason why automatic backups fail. Empty if they work, or are off."""
     warning: str
     last_s: int
-    """The time of the last backup of either kind, in seconds since 1970, or 0."""
+    """The time of the last backup, manual or automatic, in seconds since 1970, or 0."""
 
     @property
     def is_automatic(self) -> bool:
@@ -124,14 +124,14 @@ class ReadCustody(HsmRequest, frozen=True, gc=False):
 
 
 class Custody(HsmMessage, frozen=True, gc=False):
-    """The response to `ReadCustody`."""
+    """The response to `ReadCustody`: a member's records about backups and quorum approval."""
 
     records: tuple[Fact, ...]
     """The member's records of the recovery key, the quorum and the last backup, if it has them."""
 
 
 class RequestChallenge(HsmRequest, frozen=True, gc=False):
-    """Announces a request that this client wants to send. The response is a `Challenges`."""
+    """Asks for the challenge that the officers must sign to approve a request. The response is a `Challenges`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -145,11 +145,14 @@ class RequestChallenge(HsmRequest, frozen=True, gc=False):
 
 class Challenges(HsmMessage, frozen=True, gc=False):
     challenge: Challenge | None
-    """None if the request needs no approval."""
+    """The challenge that the officers must sign, or None if the request needs no approval."""
 
 
 class SubmitApprovals(HsmRequest, frozen=True, gc=False):
-    """Lets this client send the request that `nonce` stands for, once. The response is a `Done`."""
+    """Submits the officers' signatures, which let this client send the request that `nonce` stands for, once.
+
+    The response is a `Done`.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 

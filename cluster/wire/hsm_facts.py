@@ -17,11 +17,14 @@ from keycluster.cluster.wire.hsm_applications import ContentType
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 
 OFFICER: Final = "officer"
-"""The officer's name in certificates and as an origin. No member has it."""
+"""The name of the cluster's administrator (the officer) in certificates and signed records. No member has it."""
 MEMBERS_MAX: Final = 16
 """The maximum number of current members. Removed ones don't count."""
 MEMBERS_EVER_MAX: Final = 1_000
-"""The maximum including removed members: each `Facts` response carries all their records in one frame of 1 MiB."""
+"""The maximum number of members, including removed ones.
+
+Each `Facts` response carries all their records in one frame of 1 MiB.
+"""
 FACT_BYTES_MAX: Final = 65_536
 FACT_VERSION_MAX: Final = 2**63 - 1
 SESSION_KEY_TOMBSTONE: Final = b"session"
@@ -50,7 +53,10 @@ class FactKind(IntEnum):
     APPLICATION_OBJECT = 8
     """An application key or a certificate, named by the object's name. Immutable."""
     OBJECT_ATTRIBUTES = 9
-    """An object's `Attributes`, named like the object. The first is written once the object is in two AZs."""
+    """An object's label, id and other `Attributes`, in a record with the object's name.
+
+    The first is written once the object is in two AZs.
+    """
     KEY_SHARE = 10
     """Shares a key or revokes that, named by the object's name ‖ the user name."""
     OBJECT_DELETED = 11
@@ -67,13 +73,13 @@ class FactKind(IntEnum):
     ROTATION = 20
     """Replaces the tenant's CA (`hsm_rotation.py`). The retired CA signs it. Its name and version are its number."""
     MASKING_GENERATION = 21
-    """Its version is the generation of masking keys that wraps new keys. It is empty."""
+    """An empty record whose version says which generation of masking keys wraps new keys."""
     ROTATION_ATTEMPT = 22
-    """A member's notice that it is about to adopt a rotation (`hsm_rotation.py`), named by the id of the new CA."""
+    """A member's notice that it is about to switch to a new CA (`hsm_rotation.py`), named by that CA's id."""
 
     @property
     def link_version(self) -> int:
-        """The first link version that can decode this kind."""
+        """The first version of the HSM link protocol that can decode this kind of record."""
         return 1 if self < FactKind.REVOCATION else 2 if self < FactKind.VERSION_3 else 3
 
 
@@ -83,9 +89,9 @@ class Fact(HsmMessage, frozen=True, gc=False):
     version: Annotated[int, Meta(ge=1, le=FACT_VERSION_MAX)]
     origin: Annotated[str, Meta(min_length=1, max_length=64)]
     content: Annotated[bytes, Meta(max_length=FACT_BYTES_MAX)]
-    """One of the structs below, encoded as msgpack."""
+    """The record's content: the struct for its kind, encoded as msgpack."""
     signature: Annotated[bytes, Meta(max_length=80)] = b""
-    """ECDSA with SHA-256, DER."""
+    """The signature by the record's origin: ECDSA with SHA-256, in DER."""
 
     def __repr__(self) -> str:
         return f"Fact({self.kind.name}, {self.name.hex()}, version={self.version}, origin={self.origin!r})"
@@ -125,7 +131,7 @@ class PasswordHash(Struct, frozen=True, array_like=True):
 class UserFact(Struct, frozen=True, array_like=True):
     password: PasswordHash
     epoch: int
-    """Changes whenever the officer sets the password. Sessions from any other epoch are invalid."""
+    """A number that changes whenever the officer sets the password. Sessions from any other epoch are invalid."""
     is_locked: bool = False
     is_deleted: bool = False
 
@@ -138,9 +144,9 @@ class CryptoUserFact(UserFact, frozen=True, array_like=True):
 class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     owner: str
     generation: int
-    """The owner's generation."""
+    """The owner's generation, which tells it from earlier and later users with the same name."""
     key_type: KeyType | None
-    """None unless the object is a private or secret key."""
+    """The key's type, or None unless the object is a private or secret key."""
     usage: int
     wrapped: bytes
     """The private or secret key, wrapped under a masking key."""
@@ -152,7 +158,7 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     """The key's CKA_ALLOWED_MECHANISMS. This and the later fields need link version 3."""
     decrypts_pkcs1: bool = False
     content_type: ContentType = ContentType.CERTIFICATE
-    """Applies only if `key_type` is None."""
+    """Whether the object is a certificate, a public key or data. Applies only if `key_type` is None."""
 
     @property
     def is_certificate(self) -> bool:
@@ -169,7 +175,7 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
 
 class UserOptionFact(Struct, frozen=True, array_like=True):
     generation: int
-    """The generation of the crypto user."""
+    """The crypto user's generation, which tells it from earlier and later users with the same name."""
     is_allowed: bool
 
 
@@ -188,7 +194,10 @@ class SharedNames(Struct, frozen=True, array_like=True):
     """
 
     since: int
-    """When the key got them, in milliseconds since the Unix epoch. Of two claims to a name, the earlier wins."""
+    """When the shared key got these labels and this id, in milliseconds since the Unix epoch.
+
+    If two shared keys claim the same one, the earlier wins.
+    """
     label: str
     id: bytes
     public_label: bytes | None
@@ -198,7 +207,7 @@ class SharedNames(Struct, frozen=True, array_like=True):
 
 class ShareFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     generation: int
-    """The generation of the user that the key is shared with."""
+    """The recipient's generation, which tells it from earlier and later users with the same name."""
     is_shared: bool
     names: SharedNames | None = None
 
@@ -214,13 +223,13 @@ class RevocationFact(Struct, frozen=True, array_like=True):
 
 
 class RestrictionFact(Struct, frozen=True, array_like=True):
-    """The content of a restriction's record."""
+    """The content of a record that takes a permission away, so that no concurrent update can bring it back."""
 
     kind: FactKind
     name: bytes
     """The kind and name of the record that it restricts."""
     until_s: int = 0
-    """For a KMIP date, the time at which the permission ends."""
+    """The time at which the permission ends, if the restriction is a KMIP date."""
 
 
 class KeyFact(Struct, frozen=True, array_like=True):

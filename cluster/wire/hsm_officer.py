@@ -41,10 +41,10 @@ class Counted(StrEnum):
 
     KEY_STORE_KEYS = "key_store_keys"
     APPLICATION_KEYS = "application_keys"
-    """Including the key pairs of KMIP clients."""
+    """The number of application keys, including the key pairs of KMIP clients."""
     CERTIFICATES = "certificates"
     PUBLIC_KEYS = "public_keys"
-    """Those without a private key."""
+    """The number of public keys that are stored without a private key."""
     DATA_OBJECTS = "data_objects"
     KMIP_OBJECTS = "kmip_objects"
     SHARES = "shares"
@@ -130,7 +130,7 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     client_expiries_s: dict[str, int] = field(default_factory=dict)
     """The earliest effective expiry of an unrevoked certificate, by `ClientKind`. Link version 4."""
     backups: BackupState | None = None
-    """None before link version 4."""
+    """The state of the member's backups. None before link version 4."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
@@ -190,7 +190,10 @@ class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
 
 
 class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
-    """Reads a page of the records that `RelayAccessRecords` accepts. The response is a `Facts`. Link version 3."""
+    """Reads a page of a member's records of users, credentials, shares, revocations and deletions.
+
+    The officer passes them on with `RelayAccessRecords`. The response is a `Facts`. Link version 3.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -291,7 +294,7 @@ class Facts(HsmMessage, frozen=True, gc=False):
     """The position of the last record in `facts`. It equals the request's `after` if there are no more."""
     ca_id: bytes = b""
     rotations: tuple[Fact, ...] = ()
-    """The rotations that the calling member lacks."""
+    """The records of the CA rotations that the calling member lacks."""
     is_trusted: bool = False
     """Whether the calling member may keep the updates that it has accepted under a retired CA."""
 
@@ -313,7 +316,9 @@ class Taken(HsmMessage, frozen=True, gc=False):
 
 
 class ConfirmCopies(HsmRequest, frozen=True, gc=False):
-    """A suspended member's check that another has these records, or later ones. Link version 4.
+    """Asks a member to confirm that it has these records or later ones, before the removed caller erases its keys.
+
+    Link version 4.
 
     The records have no content. The response is a `Done`, or the refusal `TOO_FEW_COPIES`.
     """
@@ -364,7 +369,7 @@ class ReadMembers(HsmRequest, frozen=True, gc=False):
 class Members(HsmMessage, frozen=True, gc=False):
     records: Annotated[tuple[Fact, ...], Meta(max_length=MEMBER_RECORDS_MAX)]
     next_ca: NextCa | None = None
-    """The CA that replaced the caller's trust anchor, if a rotation has retired that."""
+    """The CA that replaced the one which the calling region trusts, if a rotation has retired that."""
 
 
 class ReadHealth(HsmRequest, frozen=True, gc=False):
@@ -380,9 +385,9 @@ class Health(HsmMessage, frozen=True, gc=False):
         dict[Annotated[str, Meta(max_length=64)], Annotated[int, Meta(ge=0, le=2**31 - 1)]], Meta(max_length=64)
     ]
     keys_without_backup: Annotated[int, Meta(ge=0, le=2**31 - 1)] | None = None
-    """None before link version 4."""
+    """The number of the member's keys that no backup is known to have. None before link version 4."""
     has_automatic_backups: bool = False
-    """Whether they are on, and work."""
+    """Whether automatic backups are turned on, and work."""
 
 
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {

@@ -9,10 +9,16 @@ from keycluster.cluster.wire.hsm import Done, HsmMessage, HsmRequest, HsmRole
 from keycluster.cluster.wire.hsm_facts import MEMBERS_EVER_MAX, MEMBERS_MAX, Fact
 
 ROTATIONS_MAX: Final = 64
-"""Each rotation adds a certificate to the members' chains, and OpenSSL verifies at most 100."""
+"""The maximum number of times that a cluster's CA can be replaced.
+
+Each rotation adds a certificate to the members' chains, and OpenSSL verifies at most 100.
+"""
 REGIONS_MAX: Final = 64
 CERTIFICATES_MAX: Final = 3_000
-"""The client certificates that one rotation can keep valid. Their digests must fit into its record."""
+"""The maximum number of client certificates that one rotation can keep valid.
+
+Their digests must fit into its record.
+"""
 DIGEST_BYTES: Final = 16
 SET_ASIDE_LISTED_MAX: Final = 100
 
@@ -21,16 +27,19 @@ Nodes = Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class Rotation(HsmMessage, frozen=True, gc=False):
-    """The content of a `ROTATION` record, which the retired CA signs."""
+    """The replacement of the tenant's CA by a new one, as stored in a `ROTATION` record, which the retired CA signs."""
 
     retired_ca: Der
     ca: Der
     link: Der
     """The new CA's key, certified by the retired CA. With it, clients that trust that CA can verify the members."""
     time: int
-    """When the officer signed it, in nanoseconds since 1970."""
+    """The time at which the officer signed the rotation, in nanoseconds since 1970."""
     present: Nodes
-    """The members that took part. The retired CA can still command any other, which must discard its later updates."""
+    """The members that took part in the rotation.
+
+    The retired CA can still command any other member, which must therefore discard its later updates.
+    """
     regions: Annotated[tuple[Annotated[bytes, Meta(max_length=128)], ...], Meta(max_length=REGIONS_MAX)]
     """The public keys of the regions that were logged in. Their certificates stay valid."""
     renew_by_s: Annotated[int, Meta(ge=0, le=2**37)]
@@ -40,13 +49,16 @@ class Rotation(HsmMessage, frozen=True, gc=False):
 
 
 class RotationAttempt(HsmMessage, frozen=True, gc=False):
-    """The content of a `ROTATION_ATTEMPT` record. Its version 2 says that the attempt can no longer take effect."""
+    """A member's notice that it is about to switch to a new CA, as stored in a `ROTATION_ATTEMPT` record.
+
+    The record's version 2 says that the attempt can no longer take effect.
+    """
 
     generation: int
 
 
 class NextCa(HsmMessage, frozen=True, gc=False):
-    """The part of a `Rotation` from which a region learns its new trust anchor."""
+    """The new CA of a rotation, in the form from which a KMS region can verify it as its next trust anchor."""
 
     ca: Der
     link: Der
@@ -77,7 +89,7 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
     certificate: Der
     """The member's certificate from the new CA."""
     awaited: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)] = ()
-    """Ignored. Release 0.4.0 sends it."""
+    """An unused list of members, which release 0.4.0 still sends."""
 
 
 class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
@@ -97,7 +109,10 @@ class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
 
 
 class ReadRotation(HsmRequest, frozen=True, gc=False):
-    """The officer may send it with a certificate from any of the cluster's CAs. The response is a `RotationState`."""
+    """Reads a member's progress in the rotation of the CA and the masking keys.
+
+    The officer may send it with a certificate from any of the cluster's CAs. The response is a `RotationState`.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER, HsmRole.MEMBER)
 
@@ -110,23 +125,32 @@ class RegionSession(HsmMessage, frozen=True, gc=False):
 
 class RotationState(HsmMessage, frozen=True, gc=False):
     ca: bytes
-    """The CA that the member obeys."""
+    """The certificate of the CA that the member currently accepts as the tenant's."""
     certificate: bytes
     """The member's own certificate."""
     has_masking_keys: bool
-    """Whether the token has the masking keys of that CA's generation."""
+    """Whether the member's token has the masking keys that belong to its current CA."""
     uses_masking_keys: bool
-    """Whether that generation wraps new keys."""
+    """Whether the member wraps new keys under the masking keys that belong to its current CA."""
     regions: tuple[RegionSession, ...]
-    """The clients that are logged in as `kmsuser` or its like. Empty unless the caller has the member's CA."""
+    """The clients that are logged in as a service user, such as `kmsuser`.
+
+    Empty unless the caller has the member's CA.
+    """
     set_aside: int = 0
-    """The number of updates that await `SettleSetAsideKeys`. 0 unless the caller has the member's CA."""
+    """The number of updates that the member withdrew after a rotation, and that await the officer's decision.
+
+    It is 0 unless the caller has the member's CA.
+    """
     set_aside_listed: tuple[str, ...] = ()
-    """Descriptions of the first of them."""
+    """Descriptions of the first of the withdrawn updates that `set_aside` counts."""
     undone_removals: tuple[NodeId, ...] = ()
-    """The members whose removal this member had stored when it adopted the last rotation, which has kept them."""
+    """The members that this member knew as removed, but that the last rotation's list of members has brought back."""
     unlisted: tuple[Fact, ...] = ()
-    """The records of the members that joined unknown to a rotation. Empty unless the caller has the member's CA."""
+    """The records of the members that joined under the old CA, and that the rotation's list of members lacks.
+
+    Empty unless the caller has the member's CA.
+    """
 
 
 ROTATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {

@@ -35,16 +35,25 @@ from keycluster.node.consensus.table_watcher import TableWatcher
 
 SNAPSHOT_EVERY_NS: Final = DAY
 DOUBT_EVERY_S: Final = 3_600.0
-"""The minimum interval between snapshots after divergences. A diverged node causes one more at each of its restarts."""
+"""The minimum interval between the extra snapshots that are taken when nodes disagree about the state.
+
+A node with a wrong state causes another disagreement at each of its restarts.
+"""
 CHECK_EVERY_S: Final = 300.0
 REREAD_S: Final = 10.0
 LEASE_WAIT_S: Final = 3.0
-"""The time for which a follower's requested check waits for a lease. `doctor` names a node that has none."""
+"""The time for which a follower waits for a serving lease before it skips a requested check of the archive.
+
+`doctor` names a node that has no lease.
+"""
 PRUNE_EVERY_S: Final = 3_600.0
 STAND_IN_S: Final = 60.0
 """The time for which a snapshot is overdue before a node other than the leader takes it."""
 GAP_S: Final = 6.0
-"""The time that a node whose log lacks the next entries leaves to the others, before it begins a new chain."""
+"""The time that a node waits for others to archive log entries that its own log no longer has.
+
+After that, it restarts the archive with a new snapshot.
+"""
 LOOK_EVERY_S: Final = 5.0
 RETRY_S: Final = 0.25
 STORE_RETRY_S_MAX: Final = 2.0
@@ -55,7 +64,7 @@ log = structlog.get_logger(__name__)
 
 
 class Archiver:
-    """The archive's actors on a node with the `[archive]` setting."""
+    """Writes, checks and prunes the archive, on a node with the `[archive]` setting."""
 
     def __init__(
         self,
@@ -68,7 +77,10 @@ class Archiver:
         keyring: Keyring,
         environment: Environment,
     ) -> None:
-        """`copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`."""
+        """Sets up the archive's writers.
+
+        `copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`.
+        """
         self._config = config
         self._consensus = consensus
         self._diverged_upto = source.diverged_upto
@@ -127,7 +139,9 @@ class Archiver:
         )
 
     async def check_now(self) -> None:
-        """Compares the store with the chain, and returns once `condition` has the result. The caller sets a deadline.
+        """Checks that the store has the latest snapshot and all later segments (the chain).
+
+        Returns once `condition` has the result. The caller sets a deadline.
 
         A follower that gets no lease within `LEASE_WAIT_S` checks nothing, because its chain may be outdated. The
         leader first archives a segment, because an idle region wouldn't notice a new permission or encryption. Each
@@ -160,7 +174,10 @@ class Archiver:
                 await self._watcher.wait(max(wait_s, WAIT_S_MIN))
 
     async def _step_and_notify(self) -> float:
-        """Only a step that begins after a call of `check_now` ends that call's wait."""
+        """Runs one step of the archiver's work, and wakes the callers of `check_now` that were waiting when it began.
+
+        Returns the time until the next step.
+        """
         may_serve = self._consensus.may_serve()
         if not may_serve and (self.destination.is_leader or trio.current_time() < self._requested_at + LEASE_WAIT_S):
             # A busy node's lease lapses for moments. If that ended the wait, `doctor` would pass an unread archive.
@@ -212,7 +229,10 @@ class Archiver:
         return chain.snapshot.index <= self._doubtful_upto or age >= SNAPSHOT_EVERY_NS
 
     def _needs_configuration(self) -> bool:
-        """Any node starts the archive. If the nodes' settings differ, the leader's apply."""
+        """Whether this node should write its archive settings to the replicated state.
+
+        Any node may start the archive. If the nodes' settings differ, the leader's apply.
+        """
         archive = load_archive(self._consensus.view)
         if archive is None or not archive.timeline:
             return True
@@ -234,7 +254,10 @@ class Archiver:
         return await self.destination.record(command)
 
     async def _check(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Compares the store with the chain, if that is due. The leader prunes only a store that has passed."""
+        """Checks, if that is due, that the store has the objects that the region has recorded.
+
+        Returns any fault. The leader prunes only a store that has passed.
+        """
         now, is_leader = trio.current_time(), self.destination.is_leader
         if now < self._check_at and chain.snapshot.id == self._checked_snapshot:
             return None
@@ -257,7 +280,10 @@ class Archiver:
         return None
 
     async def _check_encryption(self, archive: ArchiveRecord, chain: ArchiveChain, known: set[str]) -> None:
-        """Looks for the region's own keys among the `known` ones, and those that encrypt the chain's newest object."""
+        """Notes whether the store encrypts the archive with one of this region's own KMS keys.
+
+        It examines the `known` keys, and those that encrypt the newest object.
+        """
         timeline, view = self.destination.timeline(archive), self._consensus.view
         if chain.segment is not None and chain.end > chain.snapshot.index:
             newest = [names.segment_name(chain.segment)]
@@ -273,7 +299,11 @@ class Archiver:
             self._repair_backoff.reset()
 
     async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
-        """Begins a new chain. Another node only reports the fault, because its own view of the store may be wrong."""
+        """Restarts a faulty archive with a new snapshot, if this node leads.
+
+        Returns the time until the next step. Any other node only reports the fault, because its own view of the store
+        may be wrong.
+        """
         if not self.destination.is_leader:
             self._failure = fault.value
             return LOOK_EVERY_S
@@ -289,7 +319,11 @@ class Archiver:
         return 0
 
     async def _prune(self, archive: ArchiveRecord, chain: ArchiveChain) -> None:
-        """Ages count in proven time, so a clock jump deletes nothing until an operator confirms it."""
+        """Deletes the archived objects that are older than the retention period.
+
+        Ages count only the time that is proven to have passed, so a clock jump deletes nothing until an operator
+        confirms it.
+        """
         region, clock = load_region(self._consensus.view), load_clock(self._consensus.view)
         if region is None or clock is None or clock.running_ns < archive.prunes_from or not self._consensus.may_serve():
             return

@@ -32,13 +32,17 @@ PROPOSAL_S: Final = 5.0
 NAMES_CHECKED: Final = 32
 REQUEST_S: Final = 5.0
 BYTES_PER_S: Final = 175_000
-"""An upload may take `REQUEST_S`, plus its duration at 1.4 Mbit/s. A hung request would delay all later writes."""
+"""The slowest upload rate that is tolerated, 1.4 Mbit/s.
+
+An upload times out after `REQUEST_S` plus its duration at this rate, because a hung request would delay all later
+writes.
+"""
 
 log = structlog.get_logger(__name__)
 
 
 class ChainFault(Enum):
-    """A difference between the store and the chain that the region has recorded."""
+    """A way in which the object store's contents differ from the snapshot and segments that the region has recorded."""
 
     MISSING = "objects that the region has archived are missing"
     DAMAGED = "objects that the region has archived are damaged"
@@ -46,7 +50,7 @@ class ChainFault(Enum):
 
 
 class Destination:
-    """The place in a node's configuration. Methods that access it raise `ObjectStoreFailed`."""
+    """The bucket or directory to which this node archives. Methods that access it raise `ObjectStoreFailed`."""
 
     def __init__(self, store: ObjectStore, *, place: str, node: NodeId, consensus: Consensus, log: LogStore) -> None:
         self._log = log
@@ -60,7 +64,7 @@ class Destination:
         return self._consensus.leader == self._node
 
     def archive(self) -> ArchiveRecord | None:
-        """Returns the region's archive, if it is at this node's place and has a timeline."""
+        """Returns the region's record of its archive, or None unless it has begun at this node's location."""
         archive = load_archive(self._consensus.view)
         return archive if archive is not None and archive.place == self.place and archive.timeline else None
 
@@ -89,7 +93,7 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {REQUEST_S:.0f} s")
 
     async def check_end(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Checks that the store has the chain's last object, and no later segment that this region can't have written.
+        """Checks that the store has the last object that the region recorded, and no later one from another writer.
 
         The first fails if the store was emptied, or if a directory isn't shared. The second fails if the disk of a sole
         voter was copied or rolled back.
@@ -112,7 +116,7 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {2 * REQUEST_S:.0f} s")
 
     async def note_successor(self, archive: ArchiveRecord) -> None:
-        """Makes the region warn of a timeline that is newer than all it knows.
+        """Makes the region warn if the archive has a newer history (timeline) of this region than any that it knows.
 
         The region may have been recovered or restored elsewhere, so that these nodes serve its past. But a restore
         drill looks the same, and must stop nothing.
@@ -129,7 +133,7 @@ class Destination:
             await self.record(NoteFork(newest))
 
     async def note_abandoned_writes(self, archive: ArchiveRecord) -> None:
-        """Makes the region warn of further writes in the timeline that its latest recovery has left.
+        """Makes the region warn if nodes that its latest recovery left behind have archived further writes.
 
         The store may have been unreachable during the recovery, or the dropped nodes may have started again.
         """
@@ -140,7 +144,10 @@ class Destination:
             await self.record(NoteFork(left.parent, max(segment.last for segment in later)))
 
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
-        """Whether a segment beyond the chain is anything but an unrecorded attempt to continue it with this log."""
+        """Whether a segment after the archive's recorded end comes from another copy of the region.
+
+        It doesn't if it merely continues the archive with this log's entries, and hasn't been recorded.
+        """
         if (segment.after, segment.first) != (chain.end_id, chain.end + 1):
             return True
         if segment.last > self._consensus.view.applied_index:
@@ -156,7 +163,7 @@ class Destination:
         return next(filter(None, own), 0) != stamp
 
     def is_stored(self, index: LogIndex) -> bool:
-        """Whether the stored log is final up to `index`. It may still have a deposed leader's entries."""
+        """Whether this node's stored log has only committed entries up to `index`, and none of a deposed leader."""
         stored, view = self._log, self._consensus.view
         is_in_log = max(index, stored.first_index - 1) <= view.applied_index <= stored.last_index
         return is_in_log and stored.term(view.applied_index) == view.applied_term

@@ -13,11 +13,14 @@ from keycluster.node.archive.names import TIMELINE, timeline_prefix
 from keycluster.node.archive.timeline import Timeline
 
 LIST_S_MAX: Final = 15.0
-"""The store may be lost together with the voters, and must not delay the recovery for long."""
+"""The time limit for listing the archive during a recovery.
+
+The store may be lost together with the voters, and must not delay the recovery for long.
+"""
 
 
 class ArchiveNotChecked(Exception):
-    """The archive gives no evidence either way. The message says why."""
+    """The archive couldn't show whether the surviving node lacks any writes. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +37,10 @@ class ArchiveEnd:
 
 
 async def find_archive_end(store: ObjectStore, region: str, state: StateReader, *, log_end: int) -> ArchiveEnd:
-    """Returns the furthest end of the state's timeline and of all newer ones. Raises `ArchiveNotChecked`."""
+    """Returns the highest archived log index in this state's history (timeline) and all newer ones.
+
+    Raises `ArchiveNotChecked`.
+    """
     try:
         with trio.move_on_after(LIST_S_MAX):
             return await _find_end(store, region, state, log_end)

@@ -20,10 +20,10 @@ CHANGES: Final = "changes/"
 SEGMENT_SUFFIX: Final = ".kcchanges"
 SUFFIXES: Final = (".kcpart", SEGMENT_SUFFIX)
 SHARD_ENTRIES: Final = 10_000
-"""The log indexes of one subdirectory of segments, which keeps each listing of a directory short."""
+"""The number of log indexes that one subdirectory of segments covers. It keeps each directory's listing short."""
 ID_BYTES: Final = 8
 PARTS_PER_OBJECT: Final = 10
-"""The parts of a backup file in one object of a snapshot."""
+"""The number of a backup file's encrypted parts that are stored together in one object of a snapshot."""
 
 REGION_DIRECTORY: Final = re.compile(rf"({STORED_REGION_NAME.pattern})-([0-9a-f]{{32}})", re.ASCII)
 TIMELINE: Final = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{16}", re.ASCII)

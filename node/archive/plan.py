@@ -22,7 +22,7 @@ class Until:
     index: LogIndex | None = None
     time: ClusterTime | None = None
     floor: int = 0
-    """The entries up to this index precede `time`, even if clocks that ran ahead have stamped them later."""
+    """The log index up to which entries count as earlier than `time`, even if fast clocks stamped them later."""
 
     @property
     def is_end(self) -> bool:
@@ -49,7 +49,7 @@ class RestorePlan:
 
     @property
     def obstacle(self) -> str:
-        """The reason why the plan reaches no further than its path."""
+        """The reason why the restore can't reach a later log index, as a message for the operator."""
         if self.path.branches:
             return self.path.fork_text
         if self.path.end < self.known_end:
@@ -58,14 +58,17 @@ class RestorePlan:
 
     @property
     def falls_short(self) -> bool:
-        """Whether the names alone show that the plan doesn't reach its point. For a time, only a replay can tell."""
+        """Whether the listed segments end before the log index to restore.
+
+        Always false if the target is a time, because only applying the segments can tell.
+        """
         if self.until.time is not None:
             return False
         return self.path.end < (self.known_end if self.until.index is None else self.until.index)
 
 
 class BeforeOldestSnapshot(BackupRefused):
-    """The requested point precedes everything in the timeline."""
+    """The requested restore point is earlier than the oldest snapshot in the archive's timeline."""
 
     def __init__(self, oldest: ListedSnapshot) -> None:
         super().__init__(f"its oldest snapshot is later than that: it has index {oldest.snapshot.index}")

@@ -118,7 +118,9 @@ async def read_segment(timeline: Timeline, segment: ArchivedSegment) -> bytes:
 
 
 async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
-    """Raises `BackupRefused` for a fault of this object, and `ObjectStoreFailed` for one of the store.
+    """Returns the content of an archived object.
+
+    Raises `BackupRefused` for a fault of this object, and `ObjectStoreFailed` for one of the store.
 
     A store with checksums returns no damaged bytes, but the error that it also returns in an outage. So an object
     counts as damaged if it fails `ATTEMPTS` times, and another one can be read after each.
@@ -142,7 +144,10 @@ async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
 
 
 async def _can_read_another(timeline: Timeline, name: str) -> bool:
-    """Tries the oldest segments and snapshots. Raises `ObjectStoreFailed` if they can't even be listed."""
+    """Whether the store returns any object other than `name`, which tells a damaged object from an outage.
+
+    It tries the oldest segments and snapshots, and raises `ObjectStoreFailed` if they can't even be listed.
+    """
     for directory in (names.CHANGES, names.SNAPSHOTS):
         for other in await timeline.first_names(directory, count=2):
             with suppress(ObjectStoreFailed, ObjectTooLarge):

@@ -48,7 +48,10 @@ class LaterMaterial:
 
 
 class Replay:
-    """A state that is rebuilt in a directory of its own. Call `close` afterwards."""
+    """Rebuilds a region's state from a snapshot and archived log entries, in its own directory.
+
+    Call `close` afterwards.
+    """
 
     def __init__(
         self,
@@ -75,9 +78,9 @@ class Replay:
             raise BackupRefused(f"its snapshot of index {backup.snapshot.index} belongs to another timeline")
         self._origin = SegmentOrigin(backup.region, plan.snapshot.head.region_id, archive.timeline)
         self.confirmed = self.index
-        """The index of the snapshot, or the last one at which the state had the digest that its segment records."""
+        """The last log index at which the rebuilt state had the archived hash, or the snapshot's index."""
         self.mismatch: LogIndex | None = None
-        """The first index after `confirmed` at which it had another digest."""
+        """The first log index after `confirmed` at which the rebuilt state's hash differed from the archived one."""
 
     @property
     def mismatch_text(self) -> str:
@@ -96,7 +99,7 @@ class Replay:
         return self._state.view.applied_index
 
     async def run(self, progress: Progress) -> str | None:
-        """Applies the plan's segments. Returns None at the plan's point, or else the reason for stopping before it.
+        """Applies the planned segments. Returns None if it reaches the restore point, or else the reason why not.
 
         Check `mismatch` afterwards. Raises `BackupRefused` if the state became unusable, `ObjectStoreFailed`,
         `StoreError` or OSError.
@@ -132,7 +135,10 @@ class Replay:
             self._compare(content.digest)
 
     def _compare(self, recorded: bytes) -> None:
-        """A majority has stored the entries, but one node has computed the digest. So a mismatch stops nothing here."""
+        """Compares the rebuilt state's hash with a segment's, and updates `confirmed` or `mismatch`.
+
+        A mismatch stops nothing here: a majority has stored the entries, but only one node has computed that hash.
+        """
         own = self._state.view.digest
         if digests_differ(own, recorded):
             self.mismatch = self.mismatch or self.index
@@ -192,7 +198,7 @@ def all_keys(state: StateReader) -> Iterator[KeyRecord]:
 
 
 def _check_passed_once(entries: Sequence[Entry], stop: LogIndex, time: int) -> None:
-    """Raises `AmbiguousTime` if the clocks return to before `time` in the segment, after the entry `stop`."""
+    """Raises `AmbiguousTime` if the timestamps after the entry `stop` go back to before `time`, the time to restore."""
     peak = 0
     for entry in entries:
         if entry.index > stop and (stamp := _time(entry)):

@@ -34,7 +34,7 @@ from keycluster.node.backup.producer import current_recovery_key
 from keycluster.node.consensus.interface import Consensus
 
 LOOK_S_MAX: Final = 3.0
-"""The longest delay of a start by the store."""
+"""The longest time that a starting node waits for the object store, to check whether its disk was rolled back."""
 FOLLOWER_S_MAX: Final = 3.0
 POLL_S: Final = 0.02
 
@@ -42,7 +42,10 @@ log = structlog.get_logger(__name__)
 
 
 class RollbackGuard:
-    """Call `look` before the member runs, and `run` once it does."""
+    """Keeps a starting node from serving while the archive has writes that its log lacks.
+
+    Call `look` before the node joins Raft, and `run` once it has.
+    """
 
     def __init__(
         self, destination: Destination, *, replica: Replica, consensus: Consensus, stored: LogStore, keyring: Keyring
@@ -79,7 +82,10 @@ class RollbackGuard:
         return None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Lets the node serve as soon as the suspicion has ended, or has put the region on hold."""
+        """Lets the node serve once a rollback of the region's disks is no longer suspected, or has been recorded.
+
+        A recorded rollback puts the whole region on hold.
+        """
         task_status.started()
         suspected, followed_s = self._suspected, 0.0
         while suspected is not None and self._is_open(suspected) and followed_s < FOLLOWER_S_MAX:

@@ -41,7 +41,7 @@ _DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionEr
 
 
 class SegmentOrigin(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The history that a segment belongs to."""
+    """Identifies the region, and the history of its log (timeline), that an archived segment belongs to."""
 
     region: str
     region_id: str
@@ -75,7 +75,7 @@ _contents: Final = msgspec.msgpack.Decoder(SegmentContent)
 
 
 def newest_stamp(entries: Sequence[Entry]) -> int:
-    """Returns the stamp of the last command among the entries, or 0."""
+    """Returns the timestamp of the last command among the log entries, or 0."""
     return next((time_of(entry.payload) for entry in reversed(entries) if entry.kind is EntryKind.COMMAND), 0)
 
 
@@ -100,7 +100,7 @@ def seal_segment(
 
 
 def is_written_by_region(head: SegmentHead, key: RecoveryKey) -> bool:
-    """Whether the header's MAC proves that, as opposed to somebody who has only the store's credentials."""
+    """Whether the header's MAC proves that the region wrote the segment, and not another user of the store."""
     return hmac.compare_digest(head.mac, _mac(head, key))
 
 

@@ -1,4 +1,4 @@
-"""Writes the log's settled entries to the archive.
+"""Writes the Raft log's acknowledged (settled) entries to the archive, in batches called segments.
 
 The leader does that. Any other node stands in once a write has waited for `STAND_IN_S`, so the archive continues
 although the leader can't reach the store, lacks the setting, or no longer has the entries.
@@ -38,19 +38,22 @@ from keycluster.node.consensus.interface import Consensus
 INTERVAL_S: Final = 1.0
 """The shortest time between segments, which limits the number of objects."""
 URGENT_INTERVAL_S: Final = 0.05
-"""The same while key material waits for the archive, or a backlog needs several segments."""
+"""The shortest time between segments while new key material waits for the archive, or there is a backlog."""
 STAND_IN_S: Final = (2.0, 2.5)
 QUIET_ENTRIES_MAX: Final = 720
-"""An idle region's ticks are archived once there are this many, which is hourly."""
+"""The number of periodic clock entries after which an idle region archives them, which is hourly."""
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 2.0
 LOOK_EVERY_S: Final = 5.0
 WAIT_S_MIN: Final = 0.001
 SETTLED_S_MAX: Final = 3.0
 READ_BYTES: Final = 256 << 10
-"""The log is read on the event loop, in slices of this size."""
+"""The size of the slices in which the log is read, because reading blocks the event loop."""
 QUIET_TABLES: Final = frozenset({Table.CLOCK, Table.ARCHIVE})
-"""Writes to only these tables don't cause a segment. Otherwise each tick and each recorded segment would."""
+"""The tables whose writes alone don't cause a new segment.
+
+Otherwise each clock tick would, and so would recording the previous segment.
+"""
 
 log = structlog.get_logger(__name__)
 
@@ -64,11 +67,11 @@ class LogSource:
     purge_upto: Callable[[], LogIndex]
     """Returns the index up to which the member wants to erase its log, and so waits for the archive."""
     diverged_upto: Callable[[], LogIndex | None]
-    """Returns the index at which the members' last dispute about their states ended, if there was one."""
+    """Returns the log index at which the nodes' last disagreement about their state hashes ended, if there was one."""
 
 
 class SegmentWriter:
-    """Archives the writes that the state's changes announce. Subscribe it as a `StateCache`."""
+    """Uploads new log entries to the archive. Subscribe it as a `StateCache`, so that it learns of each write."""
 
     def __init__(
         self,
@@ -80,7 +83,7 @@ class SegmentWriter:
         entropy: Entropy,
         on_fault: Callable[[], None],
     ) -> None:
-        """`on_fault` is called if the chain can't be continued from this node."""
+        """Creates the writer, which calls `on_fault` if this node can't continue the archive from its recorded end."""
         self._destination = destination
         self._source = source
         self._consensus = consensus
@@ -153,7 +156,10 @@ class SegmentWriter:
                 await trio.sleep(backoff.take())
 
     def _due_in_s(self, began: float) -> float:
-        """Returns the time until this node should write a segment, or look again. `began` is its last attempt."""
+        """Returns the time until this node should write a segment, or check again.
+
+        `began` is the time of its last attempt.
+        """
         archive, view = self._destination.archive(), self._consensus.view
         if archive is None:
             return LOOK_EVERY_S
@@ -170,7 +176,7 @@ class SegmentWriter:
         return began + (URGENT_INTERVAL_S if is_urgent else INTERVAL_S) - trio.current_time()
 
     async def _try_segment(self) -> bool:
-        """Returns whether the archive has advanced."""
+        """Tries to archive the next log entries as one segment. Returns whether the archive has advanced."""
         archive = self._destination.archive()
         if archive is None or archive.chain is None or not await self._is_settled():
             return False
@@ -192,7 +198,10 @@ class SegmentWriter:
             raise ObjectStoreFailed(fault.value)
 
     async def _is_settled(self) -> bool:
-        """Waits until the present state, and so the end of the chain in it, is settled."""
+        """Waits until all serving nodes have this node's state, which records where the archive ends.
+
+        Returns False after a timeout, or if this node may not serve.
+        """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)
             return self._consensus.may_serve()
@@ -241,7 +250,9 @@ class SegmentWriter:
         return None
 
     async def _find_voids(self, first: LogIndex, settled: LogIndex) -> bool:
-        """Collects the void commands from `first` on. Those up to a settled index have their decisions up to it.
+        """Collects the indexes, from `first` to `settled`, of the commands that the nodes agreed to skip.
+
+        The log entries with those decisions are in the same range.
 
         Returns False if the log was compacted meanwhile.
         """

@@ -48,7 +48,10 @@ class SnapshotWriter:
         self._entropy = entropy
 
     async def take(self, archive: ArchiveRecord, *, begins_chain: bool) -> bool:
-        """Returns whether the region has recorded the snapshot. Raises `ObjectStoreFailed` or KmsError."""
+        """Uploads a snapshot of the state, and returns whether the region has recorded it.
+
+        Raises `ObjectStoreFailed` or KmsError.
+        """
         try:
             backup = None
             with trio.move_on_after(COPY_S_MAX):

@@ -19,16 +19,19 @@ LAG_WARNED_S: Final = 15.0
 
 @dataclass(frozen=True, slots=True)
 class ArchiverCondition:
-    """The condition of a node with the `[archive]` setting."""
+    """One node's view of the archive's health. Only nodes with the `[archive]` setting have one."""
 
     config: ArchiveConfig
     lag_s: float
     failure: str | None
     """The reason why this node's last access to the store failed."""
     repaired: str | None
-    """The reason why this node has recently begun a new chain."""
+    """The reason why this node has recently restarted the archive with a new snapshot."""
     own_key: str | None = None
-    """The region's own key with which the store encrypts the chain. Nothing there counts as backed up then."""
+    """The KMS key of this very region with which the store encrypts the archive, if any.
+
+    Nothing there counts as backed up then, because it would be lost with the region.
+    """
 
 
 def has_settings(archive: ArchiveRecord, config: ArchiveConfig) -> bool:
@@ -40,7 +43,10 @@ def has_settings(archive: ArchiveRecord, config: ArchiveConfig) -> bool:
 
 
 def archive_status(state: StateReader, condition: ArchiverCondition | None) -> ArchiveStatus | None:
-    """Returns None if the region has no archive. `condition` is None if this node lacks the setting."""
+    """Returns the archive's progress and problems, or None if the region has no archive.
+
+    `condition` is None if this node lacks the `[archive]` setting.
+    """
     archive, region = load_archive(state), load_region(state)
     if archive is None or region is None:
         return None

@@ -1,4 +1,4 @@
-"""Lists a timeline's objects, and follows the links between its segments."""
+"""Lists the archived objects of one history of a region (a timeline), and finds which segments follow each other."""
 
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable, Sequence
@@ -33,12 +33,12 @@ class ListedSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class SegmentPath:
-    """The linked segments that continue a state furthest."""
+    """The longest unbroken chain of log segments that can be replayed on a state."""
 
     segments: tuple[ArchivedSegment, ...]
     end: LogIndex
     branches: tuple[ArchivedSegment, ...] = ()
-    """If several copies of the region have continued it after `end`, the first segment of each."""
+    """The first segment of each branch, if several copies of the region have continued the log after `end`."""
 
     @property
     def fork_text(self) -> str:
@@ -67,7 +67,7 @@ class Timeline:
         return [ListedSnapshot(snapshot, tuple(listed)) for snapshot, listed in parts.items()]
 
     async def segments(self, *, beyond: int = 0, count: int | None = None) -> list[ArchivedSegment]:
-        """Returns the segments with an entry beyond that index, by their first index, or at least `count` of them."""
+        """Lists the segments that have entries after the log index `beyond`, in order. It may stop after `count`."""
         found: list[ArchivedSegment] = []
         async with aclosing(self._pages(CHANGES, names.segments_from(max(0, beyond - ENTRIES_MAX)))) as pages:
             async for page in pages:
@@ -128,7 +128,7 @@ async def find_timelines(store: ObjectStore) -> list[Timeline]:
 
 
 def follow(index: LogIndex, segments: Sequence[ArchivedSegment]) -> SegmentPath:
-    """Returns the segments that continue the state at `index` furthest.
+    """Returns the longest unbroken chain of segments that can be replayed on the state at `index`.
 
     Several nodes may continue the same segment. The region records one of these, and only that one gets successors.
     """

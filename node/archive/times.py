@@ -1,4 +1,4 @@
-"""Finds the place in a timeline at which it passed a given time.
+"""Finds the position in the archived log that corresponds to a given time.
 
 Stamps are the region's clocks, so after wrong clocks a timeline may pass the same time more than once.
 """
@@ -15,19 +15,19 @@ from keycluster.node.archive.timeline import Timeline, follow
 from keycluster.node.backup.format import BackupRefused
 
 JITTER_NS: Final = 2 * SECOND
-"""Stamps may fall by this much without a wrong clock, because leaders hear different clocks."""
+"""The amount by which the log's timestamps may go back without a wrong clock, because leaders hear different clocks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """The end of the last snapshot or segment before a timeline passes a time."""
+    """A position at which the archived log reaches a given time: the end of the last snapshot or segment before it."""
 
     index: LogIndex
     time: int
 
 
 class AmbiguousTime(BackupRefused):
-    """The timeline passes the requested time more than once."""
+    """The time to restore occurs more than once in the archived log, because the clocks were set back."""
 
     def __init__(self, passages: Sequence[Passage]) -> None:
         indexes = " and after ".join(str(passage.index) for passage in passages)
@@ -36,7 +36,9 @@ class AmbiguousTime(BackupRefused):
 
 
 async def find_passage(timeline: Timeline, snapshots: Sequence[ArchivedSnapshot], time: int) -> Passage | None:
-    """Returns None if all `snapshots` are later. Raises `AmbiguousTime` or `ObjectStoreFailed`.
+    """Returns the position at which the archived log reaches `time`, or None if all `snapshots` are later.
+
+    Raises `AmbiguousTime` or `ObjectStoreFailed`.
 
     Only the segments between the snapshots that enclose the time are read.
     """

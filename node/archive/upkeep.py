@@ -1,4 +1,4 @@
-"""Checks that the store has the chain that the region relies on, and deletes the objects that have aged out."""
+"""Checks that the store has the archived objects that a restore needs, and deletes those that have aged out."""
 
 from functools import partial
 from hashlib import sha256
@@ -27,10 +27,13 @@ class ChainChecker:
         self._snapshot = ""  # The id of the snapshot that was read back.
         self._segment: ArchivedSegment | None = None  # The last segment after it that was read back.
         self.encryption_keys: set[str] = set()
-        """The KMS keys with which the store has encrypted those objects."""
+        """The KMS keys with which the store has encrypted the checked snapshot and segments."""
 
     async def check(self, timeline: Timeline, chain: ArchiveChain, *, until: float = inf) -> ChainFault | None:
-        """Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises `ObjectStoreFailed`.
+        """Checks that the newest snapshot and the later segments exist and are intact.
+
+        Returns the fault, if any. Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises
+        `ObjectStoreFailed`.
 
         It begins no segment after the time `until`, but abandons none either: a slow one may be a damaged one.
         """

@@ -17,7 +17,7 @@ from keycluster.node.backup.format import BackupHead, BackupRefused
 
 @dataclass(frozen=True, slots=True)
 class RestorableRange:
-    """A range in which every point can be restored."""
+    """A range of the archived log in which every point can be restored."""
 
     first: LogIndex
     first_time: int
@@ -47,7 +47,9 @@ async def verify_timeline(
     disk: Disk,
     progress: Progress,
 ) -> TimelineReport:
-    """Reads the listed objects. `path` takes one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
+    """Reads and verifies the listed snapshots and segments, and reports which points can be restored.
+
+    `path` is a scratch file for one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
 
     A gap before a snapshot that begins a chain is no problem: a long outage or a new recovery key leaves one. Neither
     is an incomplete snapshot that no segment names: its upload was interrupted.

@@ -127,7 +127,7 @@ class TrailLookup:
         )
         self._locks = WeakValueDictionary[tuple[str, str], trio.Lock]()
         self._reports: dict[tuple[str, type], _Report] = {}
-        """By account and kind, least recently used first."""
+        """The reports by account and kind, least recently used first."""
         self._paused_until: dict[tuple[str, type], float] = {}
         """The earliest start of the next report, by account and kind. It outlasts a replaced or evicted report."""
         self._report_slots = trio.Semaphore(limits.reports)

@@ -17,7 +17,7 @@ from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, m
 from keycluster.node.identity.pki import CertificateRefused, check_public_key, is_issued_by, public_key_of
 
 VERIFIED_MAX: Final = 4_096
-"""Cached results of signature checks, because a client's certificate is checked for each request."""
+"""The maximum number of cached signature checks. A client's certificate is checked for each request."""
 
 _is_issued_by: Final = lru_cache(VERIFIED_MAX)(is_issued_by)
 
@@ -46,7 +46,7 @@ class CaChain:
 
     @cached_property
     def cas(self) -> tuple[bytes, ...]:
-        """Each generation's certificate."""
+        """The certificates of all the tenant's CAs, oldest first."""
         return self.first, *(rotation.ca for rotation in self.rotations)
 
     @property
@@ -63,7 +63,10 @@ class CaChain:
 
     @cached_property
     def ids(self) -> tuple[bytes, ...]:
-        """Each generation's id, by which members tell each other their CA. The first is empty, as in link version 2."""
+        """The ids of all the tenant's CAs, by which members tell each other theirs.
+
+        The first is empty, as in link version 2.
+        """
         return b"", *map(ca_id, self.cas[1:])
 
     @property
@@ -92,7 +95,10 @@ class CaChain:
         return chain
 
     def check_generation(self, record: Fact) -> None:
-        """Raises `RecordRefused` for a record that anticipates a rotation, to outlast it."""
+        """Raises `RecordRefused` if a record claims to belong to a CA rotation that hasn't happened yet.
+
+        Such a record could otherwise survive that rotation.
+        """
         claimed = {FactKind.KEY: masking_generation(record), FactKind.MASKING_GENERATION: record.version}
         if record.kind is FactKind.ROTATION_ATTEMPT:
             claimed[record.kind] = content_of(record, RotationAttempt).generation - 1

@@ -98,7 +98,7 @@ checking the new password against the old hash could lock the user out. A member
 serves the same requests.
 """
 OFFICER_BEFORE_READY: Final = (*BEFORE_READY, SetCryptoUser, DeleteCryptoUser, DeleteKey, DeleteObject)
-"""The officer's revocations take effect wherever they arrive."""
+"""Requests that the officer may send before the member has caught up, so that revocations take effect anywhere."""
 UNLOGGED: Final = (
     Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers, ReadMaskingState,
     ReadCustody, RequestChallenge, ReadBackup, ReadAccessRecords, ReadHealth, ReadRotation, ConfirmCopies,
@@ -359,7 +359,7 @@ def _wrapped_keys_in(response: HsmMessage | HsmRefusal | None) -> int:
 
 
 def _must_be_durable(client: ClientSession, request: HsmRequest) -> bool:
-    """Whether an update fails until it is durable. Every update does, unless it is excepted here."""
+    """Whether an update may report success only once it is durable, normally on disk in two AZs."""
     if client.role is HsmRole.OFFICER:  # It relays the update to more members, and applies the rule then.
         return False
     if isinstance(request, ShareKey):  # A share that is in effect must not look as if it had failed.

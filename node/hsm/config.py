@@ -57,10 +57,10 @@ from keycluster.node.hsm.token.interface import TokenKind
 
 LINK_CONNECTIONS_MAX: Final = 1_024
 KMIP_PORT: Final = 5696
-"""The IANA-registered port."""
+"""KMIP's default port, as registered with IANA."""
 KMIP_CONNECTIONS_MAX: Final = 256
 METRICS_LISTEN_DEFAULT: Final = "127.0.0.1:7901"
-"""Differs from a KMS node's, so that both can run on one machine."""
+"""The default address of the monitoring port. It differs from a KMS node's, so that both can run on one machine."""
 USES_PER_SECOND_DEFAULT: Final = 10_000
 USES_PER_SECOND_MAX: Final = 10_000_000
 LOG_BYTES_DEFAULT: Final = 4 << 30

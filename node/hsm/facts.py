@@ -48,11 +48,11 @@ MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
 MEMBER_CERTIFICATE: Final = b"member-certificate/"
-"""The prefix of a member's name in the name of the `OBJECT` record that holds its certificate."""
+"""The prefix, before a member's name, of the name of the `OBJECT` record that holds that member's certificate."""
 MEMBER_REPORT: Final = b"member/"
-"""The same for the record that holds its link version."""
+"""The prefix, before a member's name, of the name of the record that holds that member's protocol version."""
 RESTRICTION: Final = b"restriction/"
-"""The prefix of the names of the `OBJECT` records of `state/restriction_records.py`."""
+"""The prefix of the names of the records that take a permission away (`state/restriction_records.py`)."""
 KMIP_DESTRUCTION_STEP: Final = 1 << 44
 """The amount by which destroying a KMIP object raises its record's version. No other updates add up to this."""
 KMIP_KEY: Final = b"keycluster/kmip\x01"
@@ -102,7 +102,7 @@ class RecordSigner:
     """Signs records on behalf of one origin: a member or the officer."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:
-        """`private_key`: EC P-256, PKCS #8, DER."""
+        """Creates a signer for `origin`, whose `private_key` is an EC P-256 key in PKCS #8 (DER)."""
         loaded = load_der_private_key(private_key, None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise TypeError("an EC key is needed")
@@ -198,7 +198,7 @@ def is_suspension(record: Fact) -> bool:
 
 
 def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:
-    """Whether a replica, which `lookup` reads, has neither this record nor one that supersedes or deletes it."""
+    """Whether a record is new to the store that `lookup` reads: it isn't stored, superseded or deleted there."""
     return not is_deleted(fact, lookup) and supersedes(fact, lookup(fact.kind, fact.name))
 
 
@@ -245,7 +245,7 @@ def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
 
 
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
-    """Returns the name under which a member vouches for the key material of another, which has left the cluster."""
+    """Returns the record name under which `keeper` signs and stores a key whose creator has left the cluster."""
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
     return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))
 

@@ -23,14 +23,17 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token, TokenError
 
 HELD: Final = b"held"
-"""The `request_id` of a material that needs a release. A KMS request's id has 16 bytes."""
+"""The `request_id` that marks new key material which mustn't encrypt until a backup and all members have it.
+
+It can't be mistaken for a KMS request's id, which has 16 bytes.
+"""
 RELEASED: Final = b"released/"
-"""The prefix of the material's name in the name of the `OBJECT` record that releases it."""
+"""The prefix, before a key material's name, of the name of the record that lets this material start to encrypt."""
 BATCH: Final = 32
 
 
 def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fact]:
-    """Returns those of a key's materials that aren't held."""
+    """Returns a key's materials, except new ones that still wait to reach a backup and all members."""
     return {
         name: record
         for name, record in materials.items()
@@ -39,7 +42,7 @@ def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fac
 
 
 class FreshMaterial:
-    """Generates and releases the new materials."""
+    """Generates new material for custom key stores' keys after a rotation, and lets it encrypt once that is safe."""
 
     def __init__(self, state: ReplicatedState, others: PeerConnections, *, token: Token, clock: Clock) -> None:
         self._state = state
@@ -58,7 +61,7 @@ class FreshMaterial:
         return self._exposed
 
     async def generate(self, *, seconds_max: float) -> None:
-        """Generates as many of the missing materials as time and capacity allow."""
+        """Generates new material for the keys that have none since the last rotation, as time and capacity allow."""
         state, until = self._state, trio.current_time() + seconds_max
         # An older member would encrypt with held material.
         if any(reported_version(state, node) < hsm_features.HELD_MATERIAL.since for node in state.others()):
@@ -73,7 +76,10 @@ class FreshMaterial:
                     await self._others.tell(list(self._fresh(key).values()))
 
     async def release(self, uncovered: Callable[[], Container[RecordId]], *, seconds_max: float) -> None:
-        """Releases the materials that a backup and all members have. Raises `HsmRefusal` if the disk is full."""
+        """Lets those new materials encrypt that a backup and all members have.
+
+        Raises `HsmRefusal` if the disk is full.
+        """
         state, others, until = self._state, self._others, trio.current_time() + seconds_max
         if state.others().keys() - others.reached:
             return

@@ -152,15 +152,17 @@ class TenantKeys:
             raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here", is_revoked=is_deleted)
         if isinstance(request, Encrypt):
             if request.key == KMIP_KEY or self._sharing.chain.generation:
-                facts = self._unexposed(request.key, facts)
-            material = await self._encrypting(request.key, facts)
+                facts = self._newest_materials(request.key, facts)
+            material = await self._material_to_encrypt_with(request.key, facts)
             return Use(material, True, request.content, request.aad)
         if len(request.content) < SEALED_OVERHEAD_BYTES:
             raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
         return Use(next(iter(facts)), False, request.content, request.aad)
 
-    def _unexposed(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
-        """Returns a key's materials of the newest generation. Earlier backups open the others, so those only decrypt.
+    def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
+        """Returns a key's materials that may encrypt: those wrapped under its newest generation of masking keys.
+
+        Backups from before a rotation open the others, so those only decrypt.
 
         The key for KMIP objects needs the current generation, because each of those objects is a new key.
         """
@@ -174,7 +176,7 @@ class TenantKeys:
             raise HsmRefusal(HsmCode.KEY_EXHAUSTED, "the key needs new material after a rotation")
         return current
 
-    async def _encrypting(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
+    async def _material_to_encrypt_with(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
         """Selects the material to encrypt with, and charges one encryption to its budget."""
         for _ in range(2):
             exhausted: list[HsmRefusal] = []

@@ -117,7 +117,10 @@ class MembershipCommands:
         return ""
 
     async def public_trouble(self) -> str:
-        """Adds failures of the token and the log to `trouble`, as fixed texts, because theirs may name paths."""
+        """Returns the reason why this member isn't fully working, or "", in a form that anybody may see.
+
+        Failures of the token and the log get fixed messages, because their own may name paths.
+        """
         if trouble := self.trouble():
             return trouble
         if (await self._token.status()).trouble:
@@ -249,7 +252,11 @@ class MembershipCommands:
         return Facts((), *self._page(request.after, _is_access_record))
 
     async def take_relayed(self, request: RelayAccessRecords) -> Taken:
-        """A removed member's signature doesn't count here: whoever has its disk could forge any record with it."""
+        """Stores the records of users and revocations that the officer has brought from another member.
+
+        They must be signed by a current member: whoever has a removed member's disk could forge any record with its
+        key.
+        """
         members = self._sharing.azs()
         allowed = [fact for fact in request.facts if _is_access_record(fact) and fact.origin in members]
         learnt = await self._sharing.learn(allowed)

@@ -19,7 +19,7 @@ HASH_BYTES: Final = 32
 
 
 class Passwords:
-    """Hashes and verifies passwords, by running `answer` off the event loop."""
+    """Hashes and verifies passwords with Argon2id, off the event loop."""
 
     def __init__(self, entropy: Entropy, helpers: Helpers) -> None:
         self._entropy = entropy

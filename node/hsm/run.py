@@ -76,7 +76,7 @@ class HsmNode:
         encryptions_max: int = ENCRYPTIONS_MAX,
         open_store: OpenStore = no_stores,
     ) -> None:
-        """`encryptions_max` is the encryption limit per key. Only tests change it."""
+        """Assembles the node's components. `encryptions_max` is the encryption limit per key. Only tests change it."""
         self.config = config
         self._network = environment.network
         self._clock = environment.clock
@@ -180,7 +180,7 @@ class HsmNode:
             return ActorSpec(name, run, OnFailure.STOP_NODE)  # type: ignore[arg-type]
 
         return (
-            actor("store upkeep", self._keep_store),
+            actor("store upkeep", self._maintain_store),
             actor("token", self.token.run),
             actor("keys", self._hold_keys),
             actor("log", self.log.run),
@@ -205,7 +205,7 @@ class HsmNode:
             await supervisor.stop()
         log.info("HSM node has stopped", node=self.config.node)
 
-    async def _keep_store(self, task_status: trio.TaskStatus[None]) -> None:
+    async def _maintain_store(self, task_status: trio.TaskStatus[None]) -> None:
         """Verifies the store daily, and erases deleted records from its files then and at the start."""
         await self._erase_deleted()
         task_status.started()

@@ -54,11 +54,14 @@ MEMBERS_NAME: Final = "members.json"
 CLIENTS_NAME: Final = "kmip-clients"
 KMIP_CLIENT: Final = "kmip/"
 CA_PATH_LENGTH: Final = None
-"""Go's TLS counts a rotation's link certificate against this limit, although it is self-issued. Members need no limit:
-they accept only certificates that one of the tenant's CAs has signed directly."""
+"""The path length limit in the tenant's CA certificate: none.
+
+Go's TLS counts a rotation's link certificate against this limit, although it is self-issued. Members need no limit:
+they accept only certificates that one of the tenant's CAs has signed directly.
+"""
 CLUSTER_ID_LETTERS: Final = "abcdefghijklmnopqrstuvwxyz234567"
 CLUSTER_ID_LENGTH: Final = 11
-"""Cluster ids have CloudHSM's format: `cluster-` followed by 11 base32 characters."""
+"""The length of a cluster id's random part. As at CloudHSM, an id is `cluster-` and 11 base32 characters."""
 
 
 class TenantMissing(Exception):
@@ -85,7 +88,7 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
     """The new CA's key."""
     member: NodeId
     earlier: "tuple[ProposedRotation, ...]" = ()
-    """The attempts before this one. A slow member may still accept one of them."""
+    """The earlier attempts at this rotation. A slow member may still accept one of them."""
 
     @property
     def attempts(self) -> "tuple[ProposedRotation, ...]":

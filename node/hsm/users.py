@@ -62,11 +62,11 @@ class UserSnapshot(Generic[U]):
 
     name: str
     version: int
-    """0 if there is no record."""
+    """The version of the user's record, or 0 if there is none."""
     user: U | None
 
     def existing(self) -> U:
-        """Raises `HsmRefusal` if the user is unknown or deleted."""
+        """Returns the user's record. Raises `HsmRefusal` if the user is unknown or deleted."""
         if self.user is None:
             raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {self.name!r}")
         if self.user.is_deleted:
@@ -85,7 +85,7 @@ class PasswordLogins(ABC, Generic[U]):
     record_type: type[U]
     other_kind: FactKind
     other_kind_text: str
-    """The end of the error for a command that names a user of `other_kind`."""
+    """The end of the error message for a command that names the wrong kind of user (service user or crypto user)."""
 
     def __init__(
         self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
@@ -208,7 +208,10 @@ class PasswordLogins(ABC, Generic[U]):
             return await self._change(base, user, leap=max(PASSWORD_LEAP, by_time - base.version))
 
     async def _authorise_change(self, client: ClientSession) -> None:
-        """Raises `HsmRefusal` unless the client may replace the password that this member has when this returns."""
+        """Raises `HsmRefusal` unless the client may change its user's current password.
+
+        The check holds for the password that this member has when the call returns.
+        """
         self.check(client)
 
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
@@ -236,11 +239,15 @@ class PasswordLogins(ABC, Generic[U]):
         return self._clock.wall() // SECOND
 
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
-        """A member that missed a reset would reuse its epoch if it only counted, and the sessions would survive."""
+        """Returns the user's next password version (epoch), which revokes its sessions.
+
+        It follows the time: with a counter, a member that missed a reset would reuse that reset's epoch, and the
+        sessions would survive.
+        """
         return max(base.epoch + 1, self._clock.wall())
 
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
-        """Writes a deletion or a reset, with its restriction records."""
+        """Stores the officer's deletion or password reset of a user, so that no concurrent update can undo it."""
         sharing, by_time = self._sharing, self._version_time_s(user) * OFFICER_LEAP - base.version
         account, password = account_permission(base.name, user), password_permission(base.name, user)
         if base.name.startswith(KMIP_CLIENT):  # It has no password, and a `REVOCATION` record ends its certificates.
@@ -265,7 +272,7 @@ class PasswordLogins(ABC, Generic[U]):
 
 
 class Users(PasswordLogins[UserFact]):
-    """Manages `kmsuser` and its like, and tracks the clients of all connections except applications'."""
+    """Manages service users such as `kmsuser`, and tracks the clients of all connections except applications'."""
 
     kind = FactKind.USER
     record_type = UserFact

@@ -73,7 +73,7 @@ class _Connection:
     reader: FrameReader
     session: Session
     reported: Report | None = None
-    """The last report that this side has sent."""
+    """The last report of this region's accounts and addresses that was sent on this connection."""
     peer_incarnation: int = 0
 
     async def exchange(self, request: Message) -> Message:
@@ -110,7 +110,7 @@ class LinkChannel:
 
     @property
     def link(self) -> OpenLink:
-        """The link in the applied state. Raises `LinkDown` if it has been removed or is held."""
+        """This link's current record in the replicated state. Raises `LinkDown` if it has been removed or is paused."""
         link = open_link(self._consensus.view, self.region, keyring=self._keyring, entropy=self._entropy)
         if link is None or not link.record.is_open:
             raise LinkDown("the link has been removed, or is held")

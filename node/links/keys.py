@@ -55,12 +55,12 @@ def is_signed(keys: LinkKeys, signature: bytes, content: bytes) -> bool:
 
 
 class OpenLink:
-    """An accepted link as of one moment, with its private keys."""
+    """A snapshot of an accepted link to another region, with its private keys decrypted."""
 
     def __init__(
         self, own: RegionRecord, record: LinkRecord, peer: LinkPeer, *, keyring: Keyring, entropy: Entropy
     ) -> None:
-        """Raises KMSInternalException if this node can't unseal the keys."""
+        """Decrypts the link's private keys. Raises KMSInternalException if this node can't."""
         self.region = record.region
         """The other region's name."""
         self.own_region = own.region
@@ -73,7 +73,7 @@ class OpenLink:
         self._signing_key, self._wrap_keys = open_link_keys(record, keyring)
 
     def check_account(self, account: str) -> None:
-        """Raises AccessDeniedException unless this region's operators have listed the account."""
+        """Raises AccessDeniedException unless this region's operators let the link replicate the account's keys."""
         if not self.record.allows(account):
             raise AccessDeniedException(
                 f"Region {self.own_region} doesn't list account {account[:12]} for its link to {self.region}."

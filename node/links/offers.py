@@ -71,7 +71,10 @@ def read_offer(text: str, *, own: RegionRecord, peer_region: str, expected_finge
 
 
 def check_not_own_fingerprint(own: RegionRecord, link: LinkRecord | None, given: str) -> None:
-    """Raises ValidationException for this side's fingerprint, a mistake that would look like a replaced offer."""
+    """Raises ValidationException if the operator gave this region's fingerprint instead of the other region's.
+
+    That mistake would otherwise look as if somebody had replaced the offer.
+    """
     if link is not None and _digits(given) == _digits(fingerprint(own.region, own.region_id, link.region, link.keys)):
         raise ValidationException(
             f"This is the fingerprint of this region's own offer. Give the offer and the fingerprint of {link.region}"

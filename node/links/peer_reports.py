@@ -29,7 +29,7 @@ def own_report(link: OpenLink, view: StateView) -> Report:
 
 
 def check_incarnation(link: OpenLink, incarnation: int) -> None:
-    """Raises ConflictException if another copy of the linked region has confirmed the link since `incarnation`."""
+    """Raises ConflictException if `incarnation` identifies a copy of the linked region that another has replaced."""
     if link.record.is_superseded(incarnation):
         raise ConflictException(
             f"A restored or recovered copy of {link.region} has taken over its link to {link.own_region}. Stop one of "

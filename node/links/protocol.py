@@ -52,7 +52,7 @@ class Open(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Report(Struct, frozen=True, array_like=True, tag=2):
-    """The sender's side of the link, as of `index` in its log."""
+    """A message with the sender's accounts, addresses and incarnation number, as of `index` in its Raft log."""
 
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     accounts: Accounts
@@ -100,7 +100,7 @@ class Session:
         self._received = 0
 
     def belongs_to(self, link: OpenLink) -> bool:
-        """Whether `link` still has the keys and the incarnation with which this session began."""
+        """Whether this session is still valid for `link`, which hasn't got new keys or been confirmed again since."""
         old = self._link
         return (link.here, link.there, link.record.incarnation) == (old.here, old.there, old.record.incarnation)
 

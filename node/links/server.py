@@ -71,7 +71,7 @@ class LinkServer:
         refusal: Callable[[Exception], KmsError],
         respond: Responder | None = None,
     ) -> None:
-        """`refusal` converts the responder's exceptions to errors for the other region."""
+        """Creates the server. `refusal` converts the responder's exceptions to errors for the other region."""
         self.respond = respond
         self._region = region
         self._node = node

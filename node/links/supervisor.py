@@ -42,7 +42,7 @@ class _Health:
     """The leader's observations of one link."""
 
     connected: bool | None = None
-    """None until the first attempt has ended."""
+    """Whether the other region is reachable. None until the first attempt has ended."""
     last_contact: ClusterTime | None = None
     error: str | None = None
 

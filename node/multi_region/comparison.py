@@ -25,11 +25,11 @@ NO_KEY: Final = b""
 class Page(NamedTuple):
     request: Compare
     accounts: dict[KeyId, AccountId]
-    """The accounts of all of the page's keys."""
+    """The account of each key in this page of the comparison."""
     outdated: list[KeyId]
-    """The keys that need an exchange whatever the response is. They aren't in the request."""
+    """The keys whose state must be sent to the other region in any case, and so aren't compared by their hashes."""
     next: str
-    """The next page's `after`, or empty."""
+    """The cursor (`after`) for the next page of keys. Empty on the last page."""
 
     def to_exchange(self, response: Differences) -> list[tuple[AccountId, KeyId]]:
         wanted = {*self.outdated, *response.keys}
@@ -54,14 +54,20 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
 
 
 def _awaits_offer(shared: MultiRegion, region: str) -> bool:
-    """Whether another region's offer, which may be lost, is all that a replica knows of a replica in `region`."""
+    """Whether this replica knows only that `region` was offered a replica too, and has never heard from it.
+
+    The offer came from a third region, and may have been lost.
+    """
     if shared.roster is None or shared.config.primary in (shared.region, region):
         return False
     return shared.roster.entry(region).stage is Stage.OFFERED and not shared.related_in(region).region_id
 
 
 def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: Compare) -> Differences:
-    """Responds to a comparison. Keys of accounts that the link doesn't list count as absent."""
+    """Responds to another region's hashes of keys with those keys that differ here.
+
+    Keys of accounts that the link doesn't list count as absent.
+    """
 
     def digest_of(key_id: KeyId) -> bytes:
         key = load_key(state, key_id)
@@ -75,7 +81,11 @@ def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: C
 
 
 def _digest(key: KeyRecord, clock: int, link: LinkRecord, peer: LinkPeer) -> bytes:
-    """`clock` is that of the responder's key. The lineage keeps a stranger from testing guesses about the rest."""
+    """Returns the hash of a key's state that two regions compare.
+
+    `clock` is that of the responding region's key. The hash includes the key's lineage, a random id, so that a stranger
+    can't test guesses about the rest.
+    """
     shared = shared_of(key)
     agreed = (shared.config.rank, sorted(material_ids(key))) if shared.shares_with(link.region, peer.region_id) else ()
     return sha256(msgspec.msgpack.encode((shared.lineage, clock, *agreed))).digest()[:DIGEST_BYTES]

@@ -24,11 +24,17 @@ from keycluster.cluster.wire.errors import ValidationException
 KEYS_MAX: Final = 32
 """The most keys in one exchange. Each becomes a command on both sides."""
 BATCH_BYTES: Final = 400_000
-"""A batch ends with the key that exceeds this. One key takes at most 450 kB, and a payload may have 1,000 kB."""
+"""The size at which a batch of keys is closed, after the key that exceeds it.
+
+One key takes at most 450 kB, and a payload may have 1,000 kB.
+"""
 MATERIALS_PER_KEY: Final = 64
 """The most materials of one key in a response, and so in a command."""
 MATERIALS_PER_RESPONSE: Final = 64
-"""After this many, each further key gets one material. This bounds the time that wrapping takes from the event loop."""
+"""The number of materials in a response after which each further key gets only one.
+
+This bounds the time that wrapping takes from the event loop.
+"""
 LISTED_MAX: Final = 256
 COMPARED_MAX: Final = 64
 
@@ -45,7 +51,7 @@ class KeyMessage(Part, frozen=True):
 
 
 class Exchange(Part, frozen=True, tag=1):
-    """A request, or its response, which covers the first one or more of the request's keys."""
+    """A request or response with the state of several keys. A response covers the first one or more requested keys."""
 
     keys: tuple[KeyMessage, ...]
 
@@ -78,7 +84,7 @@ encode: Final = versions.encode
 
 
 def decode(payload: bytes) -> Message:
-    """Raises ValidationException."""
+    """Decodes a linked region's payload. Raises ValidationException if it is malformed or too large."""
     try:
         message: Message = _DECODER.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -106,7 +112,11 @@ def batch(messages: Iterable[KeyMessage]) -> Exchange:
 def request_for(
     state: StateReader, region: str, peer: LinkPeer, account: AccountId, key_id: KeyId, *, knows_lineage: bool = False
 ) -> KeyMessage:
-    """`knows_lineage` says that the region has presented the key's lineage, so that the report reveals nothing new."""
+    """Returns the message that tells `region` this key's state, or only its id if that region may not know more.
+
+    `knows_lineage` says that the region has presented the random id that related keys share, so that the state reveals
+    nothing new.
+    """
     key = load_key(state, key_id)
     if key is None or not is_related(key, account, None):
         return KeyMessage(account, key_id)

@@ -19,11 +19,11 @@ from keycluster.node.pacing import pause_scan, scan_page
 
 PAGE_KEYS: Final = 32
 PAUSE_S: Final = 0.02
-"""The shortest pause after a page."""
+"""The shortest pause between two pages of a scan over all multi-Region keys."""
 DELAY_S: Final = 1.0
 """The time for which writes are collected, because one replication writes a key several times."""
 WRITTEN_MAX: Final = 50_000
-"""The written keys that may wait to be read. Beyond that, a scan replaces them."""
+"""The maximum number of changed keys that wait to be checked. Beyond that, all keys are scanned instead."""
 NAMED_KEYS_MAX: Final = 3
 
 _KEYS: Final = int(Table.KEYS)
@@ -32,7 +32,7 @@ _LINKS: Final = int(Table.LINKS)
 
 
 class ProblemMonitor:
-    """A `StateCache` of the keys that have problems. `run` keeps it up to date."""
+    """Keeps track of the multi-Region keys that need an operator's or owner's action. `run` keeps it up to date."""
 
     def __init__(self, view: StateReader, region: str) -> None:
         self._view = view
@@ -57,7 +57,7 @@ class ProblemMonitor:
         self._woken.set()
 
     def counts(self) -> dict[tuple[str, ...], float]:
-        """Returns the number of keys, by the cause's label and the other region."""
+        """Returns the number of keys with a problem, by its cause and the other region that it concerns."""
         return {(cause.name.lower(), region): len(rows) for (cause, region), rows in self._keys.items()}
 
     def warnings(self) -> tuple[str, ...]:

@@ -13,7 +13,10 @@ from keycluster.cluster.state_machine.multi_region.settle import finishable_rota
 
 
 class Cause(Enum):
-    """Each value is the explanation and the remedy. The name, in lower case, is a metric's label."""
+    """The kinds of problem that a multi-Region key can have.
+
+    Each value is the explanation and the remedy. The name, in lower case, is a metric's label.
+    """
 
     DROPPED = (
         "{region} doesn't list this region, and sends it no new material. An operator there can run `keycluster key "
@@ -82,7 +85,10 @@ class Problem(NamedTuple):
 
 
 def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
-    """Returns the key's problems, except those that a queued exchange may end. A link's lag accounts for those."""
+    """Returns the key's disagreements with other regions, except those that a queued message may still resolve.
+
+    Those show as the link's lag instead.
+    """
     shared = shared_of(key)
     if key.state is KeyState.PENDING_DELETION or is_restoring(state, key.account):
         return ()
@@ -112,13 +118,19 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
 
 
 def lost_copy_of(key: KeyRecord) -> str:
-    """Returns the region whose loss has left the key as a single copy, or "". A listed region has its own causes."""
+    """Returns the region whose loss has left the key without any other copy, or "".
+
+    A region that the key still lists is reported as another problem instead.
+    """
     shared = shared_of(key)
     return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
-    """Returns the regions that only other members list, unless a queued exchange will tell them of a drop."""
+    """Returns the regions that other members share the key with, although this region doesn't.
+
+    It leaves out those whose removal is already queued to be sent to those members.
+    """
     shared = shared_of(key)
     if shared.roster is None:
         return []

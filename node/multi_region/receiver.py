@@ -39,12 +39,15 @@ from keycluster.node.pacing import paced_response
 WRITES_A_SECOND: Final = 500
 """The rate limit on the commands that one linked region causes, for each process and direction."""
 WRITE_BYTES: Final = 4_096
-"""A message counts as one more command for this many bytes."""
+"""The size of a message that counts as one more command against the rate limit."""
 BURST_S: Final = 1.0
 
 
 class KeyReceiver:
-    """Runs on any node, and forwards its commands to the leader."""
+    """Merges the key states that a linked region sends.
+
+    It runs on any node, and forwards its commands to the leader.
+    """
 
     def __init__(self, *, node: NodeId, consensus: ServerConsensus, keyring: Keyring, entropy: Entropy) -> None:
         self._caller = region_caller(node)
@@ -54,7 +57,7 @@ class KeyReceiver:
         self._busy_until: dict[str, float] = {}  # By region: when its rate limit will have covered its commands so far.
 
     async def respond(self, link: OpenLink, payload: bytes) -> bytes:
-        """The links' `Responder`. Raises KmsError."""
+        """Handles one request from a linked region, and returns the encoded response. Raises KmsError."""
         request, view = messages.decode(payload), self._consensus.view
         if isinstance(request, ListKeys):
             listed = await paced_response(partial(messages.key_list, view, link.record, link.peer, request.after))
@@ -92,7 +95,10 @@ class KeyReceiver:
         return errors
 
     async def _limit_rate(self, region: str, keys: Sequence[KeyMessage]) -> None:
-        """Delays the messages. Few can wait, because each of a link's connections has one request in flight."""
+        """Waits until the sending region's rate limit allows these messages.
+
+        Few can wait, because each of a link's connections has one request in flight.
+        """
         while (free_at := self._busy_until.get(region, -inf) - BURST_S) > trio.current_time():  # noqa: ASYNC110
             await trio.sleep_until(free_at)
         cost = sum(1 + len(messages.encode(one)) // WRITE_BYTES for one in keys)

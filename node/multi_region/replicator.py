@@ -48,7 +48,7 @@ COMPARE_EVERY_S: Final = 900.0
 COMPARE_RETRY_S: Final = 10.0
 QUEUE_S_MAX: Final = 30.0
 COMPARE_PAUSE_S: Final = 0.02
-"""The shortest pause after a page."""
+"""The shortest pause between two pages of a comparison of all keys with a linked region."""
 
 T = TypeVar("T")
 
@@ -56,7 +56,10 @@ log = structlog.get_logger(__name__)
 
 
 class KeyReplicator:
-    """The links' `Replicator`. It derives all of its work from rows, so it can be cancelled at any time."""
+    """Sends multi-Region keys' state to linked regions.
+
+    All of its work is in the replicated state, so it can be cancelled at any time.
+    """
 
     def __init__(self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy) -> None:
         self._node = node
@@ -77,7 +80,10 @@ class KeyReplicator:
             await self._send_queued(channel)
 
     async def _keep_comparing(self, channel: LinkChannel) -> None:
-        """Compares immediately, because the link or its peer may have changed, and then periodically."""
+        """Compares all keys with the linked region periodically.
+
+        The first comparison starts immediately, because the link or its peer may have changed.
+        """
         while region_version(self._consensus.view) < features.REPLICA_COMPARISON.since:  # noqa: ASYNC110
             await trio.sleep(COMPARE_RETRY_S)
         backoff = Backoff(first_s=COMPARE_RETRY_S, longest_s=COMPARE_EVERY_S)
@@ -92,7 +98,11 @@ class KeyReplicator:
                 await trio.sleep_forever()
 
     async def _note_comparison(self, region: str) -> None:
-        """Waits a little for the keys that the comparison has left to the queue. One that is stuck mustn't stop it."""
+        """Records in the log that this leader has compared all keys with `region`.
+
+        It first waits for the keys that are still queued for that region, but only briefly, so that a stuck key can't
+        prevent it.
+        """
         view = self._consensus.view
         if region_version(view) < features.FAILBACK.since or is_compared(view, region, view.applied_term):
             return
@@ -105,7 +115,10 @@ class KeyReplicator:
                 await trio.sleep(RETRY_S)
 
     async def _compare(self, channel: LinkChannel) -> bool:
-        """Exchanges the keys that differ, unless they are queued anyway. Returns whether all of that succeeded."""
+        """Compares all keys with the linked region, and exchanges those that differ and aren't queued anyway.
+
+        Returns whether all of that succeeded.
+        """
         view, link, after, errors = self._consensus.view, channel.link, "", list[KmsError]()
         while True:
             with scan_page():
@@ -152,7 +165,7 @@ class KeyReplicator:
     def _next_keys(
         self, channel: LinkChannel, paused: Iterable[AccountId], *, after: AccountId
     ) -> list[tuple[AccountId, KeyId]]:
-        """Returns the oldest keys of the accounts in turn, beginning with the account behind `after`."""
+        """Returns queued keys to send, oldest first, taking the accounts in turn from the one after `after`."""
         view, region, link = self._consensus.view, channel.region, channel.link
         waiting = [
             account
@@ -216,9 +229,10 @@ class KeyReplicator:
             after = listed.next
 
     def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
-        """Whether the key doesn't list `region`, although that region has been offered a replica of it.
+        """Whether this region has forgotten that `region` was offered a replica of the key, as after a restore.
 
-        A request reveals the lineage, with which a region can claim a forgotten admission. So it must know it already.
+        That region must have presented `lineage`, the random id that related keys share. Otherwise a request would
+        reveal that id, with which any region could claim to be a forgotten member.
         """
         view = self._consensus.view
         key = load_key(view, key_id)
@@ -247,7 +261,10 @@ class KeyReplicator:
                     keys.remove(key)
 
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
-        """Returns the materials that a request would list. Unless they change, another one would bring nothing new."""
+        """Returns the ids of the key's materials that this region would report as known.
+
+        Unless they change, another request would bring nothing new.
+        """
         return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)
 
 

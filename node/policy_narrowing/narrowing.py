@@ -1,8 +1,8 @@
 """Narrows a restored policy by the policy that replaced it after the backup.
 
 Replacing a policy can both grant and revoke access, and only the revocation may be replayed. So the result allows a
-request only if both policies allow it, and denies it if either denies it. The one exception, `_manageable`, keeps a key
-from becoming unmanageable.
+request only if both policies allow it, and denies it if either denies it. The one exception, `_with_administrator`,
+keeps a key from becoming unmanageable.
 """
 
 import json
@@ -39,7 +39,10 @@ from keycluster.node.policy_narrowing.statements import EVERYBODY, USER_ID, Stat
 STATEMENTS_MAX: Final = 1_000
 """Limit on the statements in a result. It is more than fit in any policy."""
 STEPS_MAX: Final = 10_000_000_000
-"""Limit on the work of one narrowing, which only an operator can request, and which runs in a thread."""
+"""The limit on the evaluation steps for intersecting two policies.
+
+Only an operator can request that, and it runs in a thread.
+"""
 PUT_KEY_POLICY: Final = "kms:PutKeyPolicy"
 NO_POLICY: Final = ""
 
@@ -62,14 +65,17 @@ class BoundPolicy(NamedTuple):
     """A policy, and the identities that its principals stand for."""
 
     text: str
-    """`NO_POLICY` if the policy is absent."""
+    """The policy's JSON document, or `NO_POLICY` if the policy is absent."""
     identities: Mapping[str, Identity]
-    """Maps the ARNs and unique ids in the text. One that isn't listed was deleted, or created after the backup."""
+    """The user or role that each ARN or unique id in the policy stands for.
+
+    One that isn't listed was deleted, or created after the backup.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Narrowing:
-    """Narrows one policy."""
+    """Restricts one restored policy to the access that its replacement, written after the backup, also allows."""
 
     kind: PolicyKind
     partition: str
@@ -92,12 +98,14 @@ class Narrowing:
             if added or allows != _with_effect(old, "Allow"):
                 statements = [*_distinct(allows, meter), *_with_effect(old, "Deny"), *added]
             if self.kind is PolicyKind.KEY:
-                statements = self._manageable(statements, new, meter)
+                statements = self._with_administrator(statements, new, meter)
             is_same = all(one in old for one in statements) and all(one in statements for one in old)
             return None if is_same else self._write(statements, meter)
 
     def check_administrator(self) -> None:
-        """Raises ValidationException unless `restored` is certainly manageable, or is the later policy in full.
+        """Raises ValidationException unless somebody is certain to be able to replace the restored key policy.
+
+        A policy that equals the one written after the backup passes too.
 
         Whether somebody can meet the policy's conditions, or should stand in, is for an operator to decide.
         """
@@ -158,8 +166,12 @@ class Narrowing:
     def _unique_ids(self) -> dict[str, str]:
         return dict((*self.restored.identities.values(), *self.later.identities.values()))
 
-    def _manageable(self, statements: list[Statement], later: Sequence[Statement], meter: Meter) -> list[Statement]:
-        """Lets the later policy's administrators replace the key policy, unless somebody is certain to be able to.
+    def _with_administrator(
+        self, statements: list[Statement], later: Sequence[Statement], meter: Meter
+    ) -> list[Statement]:
+        """Returns the key policy's statements, extended if necessary so that somebody can still replace the policy.
+
+        The extension is for the administrators of the policy that was written after the backup.
 
         They get kms:PutKeyPolicy only in combination with an identity policy that their account must give them.
         """

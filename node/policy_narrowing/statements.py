@@ -31,10 +31,10 @@ _REQUEST_KEYS: Final = (
     "aws:sourceip", "aws:securetransport", "aws:requestedregion", "aws:currenttime", "aws:epochtime",
     "aws:principalaccount", "aws:principalorg", "kms:calleraccount", "kms:bypasspolicylockoutsafetycheck",
 )  # fmt: skip
-"""The same for the keys that depend neither on which of an account's credentials calls, nor on the key's state."""
+"""The prefixes of the condition keys that depend neither on which of an account's credentials calls, nor on the key."""
 
 Principals = frozenset[tuple[str, str]]
-"""Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
+"""A set of a policy's principals, as pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
 Conditions = dict[tuple[str, str], frozenset[str]]
 """Condition values by operator and condition key."""
 

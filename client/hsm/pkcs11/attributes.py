@@ -111,7 +111,7 @@ def defaults(object_class: CKO) -> Template:
 
 
 def present(info: ObjectInfo) -> tuple[Pkcs11Object, Pkcs11Object | None]:
-    """Returns the object, and for a key pair also the object for its public key."""
+    """Converts an HSM's object to a PKCS #11 object, or a key pair to two: its private and its public key."""
     extra = read_extra(info.attributes)
     if info.key_type is None:
         return _present_content(info, extra.attributes), None

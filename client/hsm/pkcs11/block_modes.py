@@ -18,7 +18,10 @@ BLOCK_BITS: Final = 8 * AES_BLOCK_BYTES
 
 @dataclass(frozen=True, slots=True)
 class BlockMode:
-    """The state between two calls. It is immutable, so that a call can be repeated with a larger buffer."""
+    """The state of an AES-CBC or AES-CTR operation between two calls.
+
+    It is immutable, so that a call can be repeated with a larger buffer.
+    """
 
     key: bytes
     mechanism: Mechanism

@@ -59,7 +59,7 @@ _CODES: Final = {
     HsmCode.USAGE_NOT_ALLOWED: CKR.KEY_FUNCTION_NOT_PERMITTED,
     HsmCode.MECHANISM_INVALID: CKR.MECHANISM_PARAM_INVALID,
 }
-"""All other errors of an HSM are CKR_DEVICE_ERROR."""
+"""Maps an HSM's error codes to PKCS #11 return values. All others become CKR_DEVICE_ERROR."""
 
 Values = Sequence[Any]
 T = TypeVar("T")
@@ -73,12 +73,15 @@ class PendingUse(NamedTuple):
 
 
 class UnlistedHandle(Exception):
-    """The handle may be from another process. The server calls `list_objects`, and repeats the call once."""
+    """Raised for an object handle that this process doesn't know, but that may come from another process.
+
+    The server then calls `list_objects`, and repeats the call once.
+    """
 
     def __init__(self, code: CKR) -> None:
         super().__init__(code)
         self.code = code
-        """The result if the handle is still unknown then."""
+        """The PKCS #11 error to return if the handle is still unknown after the objects were listed again."""
 
 
 @dataclass(slots=True)
@@ -90,7 +93,7 @@ class Session:
 
 
 class Library:
-    """The state of one application. Calls for different sessions may run concurrently."""
+    """Implements the PKCS #11 functions for one application. Calls for different sessions may run concurrently."""
 
     def __init__(self, client: HsmClient, label: str, aes_mechanisms: tuple[int, ...] = ()) -> None:
         self._client = client
@@ -99,7 +102,7 @@ class Library:
         self._sessions: dict[int, Session] = {}
         self._session_handles = count(1)
         self._password: str | None = None
-        """None unless the user is logged in."""
+        """The logged-in user's password, or None if nobody is logged in."""
         self._pin_flags = 0
         """The token flags that show how this process's last login failed."""
         self._login_lock = threading.RLock()
@@ -426,7 +429,7 @@ class Library:
         return ()
 
     def _finish(self, function: CKF, handle: int, data: bytes | None, capacity: int | None) -> Values | PendingUse:
-        """`data` is None in a Final call."""
+        """Ends the session's operation with its last input. `data` is None in a Final call, such as C_SignFinal."""
         return self._step(function, handle, data, capacity, is_last=True)
 
     def _step(

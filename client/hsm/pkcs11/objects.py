@@ -28,15 +28,21 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 
 CACHE_S: Final = 1.0
-"""A search uses a list of objects up to this old, unless it finds nothing. Java searches several times for each key."""
+"""The maximum age of the cached list of objects that a search uses, unless it finds nothing.
+
+Java searches several times for each key.
+"""
 LOCAL_OBJECTS_MAX: Final = 16_384
 
 _TOKEN_HANDLE: Final = 1 << 60
-"""Set in the handles of token objects. Session objects count up from 1."""
+"""The bit that is set in the handles of token objects. Session objects count up from 1."""
 
 
 class ObjectTable:
-    """Thread-safe. Only `get` never waits for an HSM."""
+    """Maps handles to PKCS #11 objects, and creates, finds and destroys them.
+
+    It is thread-safe. Only `get` never waits for an HSM.
+    """
 
     def __init__(self, client: HsmClient, aes_mechanisms: tuple[int, ...] = ()) -> None:
         self._client = client
@@ -91,7 +97,7 @@ class ObjectTable:
     def generate_key(self, session: int, family: CKK | None, template: Template) -> int:
         templates.check_new(template, CKO.SECRET_KEY, family)
         key_type = templates.generated_type(template, family)
-        usage, attributes = templates.usage_of(template, key_type), _new_key(template, key_type, {})
+        usage, attributes = templates.usage_of(template, key_type), _new_key_attributes(template, key_type, {})
         mechanisms = self._mechanisms(template, key_type)
         return self._add(session, self._client.generate_key(key_type, usage, attributes, mechanisms=mechanisms))
 
@@ -108,7 +114,7 @@ class ObjectTable:
             raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "a public key is a token object only if its private key is")
         key_type = templates.generated_type(private | public, family)
         names: Template = {key: public[key] for key in (CKA.LABEL, CKA.ID) if key in public}
-        attributes = _new_key(names | private, key_type, templates.chosen(public, CKO.PUBLIC_KEY))
+        attributes = _new_key_attributes(names | private, key_type, templates.chosen(public, CKO.PUBLIC_KEY))
         usage, mechanisms = templates.usage_of(private, key_type), self._mechanisms(private, key_type)
         info = self._client.generate_key(key_type, usage, attributes, mechanisms=mechanisms)
         handle, public_key = self._add(session, info), present(info)[1]
@@ -134,7 +140,7 @@ class ObjectTable:
         info = self._client.import_key(
             key_type,
             templates.usage_of(template, key_type),
-            _new_key(template, key_type, {}),
+            _new_key_attributes(template, key_type, {}),
             public_key=public_key,
             wrap=partial(wrap_key, material),
             mechanisms=self._mechanisms(template, key_type),
@@ -192,7 +198,7 @@ class ObjectTable:
         return None
 
     def _persist(self, session: int, created: Pkcs11Object, own: Chosen) -> int:
-        """Stores a certificate, a lone public key or data."""
+        """Stores a certificate, a public key without its private key, or a data object in the HSMs."""
         others = {key: value for key, value in own.items() if key != CKA.VALUE}
         attributes = templates.stored_attributes(others, {}, is_session_key=False)
         if created.object_class is CKO.CERTIFICATE:
@@ -289,11 +295,14 @@ class ObjectTable:
 
 
 def _handle(info: ObjectInfo) -> int:
-    """Returns an even number with 56 bits of the name. The handle of a pair's public key is the next number."""
+    """Returns an object's PKCS #11 handle: an even number with 56 bits of its name.
+
+    The handle of a pair's public key is the next number.
+    """
     return _TOKEN_HANDLE | int.from_bytes(info.name[-7:]) << 1
 
 
-def _new_key(template: Template, key_type: KeyType, public_key: Chosen) -> Attributes:
+def _new_key_attributes(template: Template, key_type: KeyType, public_key: Chosen) -> Attributes:
     """Returns the stored attributes of a new private or secret key."""
     object_class = CKO.SECRET_KEY if key_type.is_symmetric else CKO.PRIVATE_KEY
     own = templates.chosen({CKA.COPYABLE: True} | template, object_class)

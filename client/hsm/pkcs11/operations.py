@@ -57,7 +57,10 @@ class WholeInput:
     """Collects or hashes the input. All output comes from the last call, so none precedes its authentication."""
 
     compute: Callable[[bytes], bytes | UseKey]
-    """Gets the whole input, or its digest. For verification, the signature is appended."""
+    """The function that computes the result, or the request for an HSM, from the whole input or its digest.
+
+    For verification, the signature is appended to its argument.
+    """
     result_bytes: Callable[[int], int]
     """Maps the size of the input to the size of the output."""
     input_sizes: range = range(0)
@@ -112,7 +115,7 @@ class WholeInput:
 class ActiveOperation:
     state: WholeInput | BlockMode
     is_multi_part: bool | None = None
-    """None until the first call after Init decides it."""
+    """Whether the operation uses Update and Final calls. None until the first call after Init decides it."""
 
     def continue_as(self, *, is_multi_part: bool) -> None:
         """Rejects a mix of a single-part call, such as C_Sign, with Update and Final calls."""

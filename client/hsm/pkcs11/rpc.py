@@ -172,7 +172,10 @@ class _Reader:
         self._version = offered_version
         self.position = 0
         self.is_abandoned = False
-        """True after an unknown mechanism, whose parameters have an unknown size. Later arguments are None."""
+        """Whether decoding has stopped at an unknown mechanism, whose parameters have an unknown size.
+
+        Later arguments are then None.
+        """
 
     def _take(self, count: int) -> bytes:
         start, self.position = self.position, self.position + count
@@ -205,12 +208,12 @@ class _Reader:
         return b""
 
     def buffer_size(self) -> int | None:
-        """Returns None if the caller has no buffer."""
+        """Reads the size of the caller's output buffer. Returns None if the caller has no buffer."""
         size = self.u32()
         return 0 if size == _NULL else size or None
 
     def mechanism(self) -> RequestedMechanism | None:
-        """Returns None for a null pointer."""
+        """Reads a CK_MECHANISM with its parameters. Returns None for a null pointer."""
         number = self.u32()
         if number == _NULL:
             return None
@@ -283,7 +286,7 @@ def _number_array(value: Sequence[int] | Length) -> bytes:
 
 
 def _attributes(values: Sequence[tuple[int, Value | None]]) -> bytes:
-    """Encodes None as CK_UNAVAILABLE_INFORMATION."""
+    """Encodes attributes and their values for a response. None becomes CK_UNAVAILABLE_INFORMATION."""
     parts = [_U32.pack(len(values))]
     for attribute, value in values:
         parts.append(_U32.pack(attribute))

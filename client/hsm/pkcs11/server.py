@@ -22,14 +22,27 @@ from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.pkcs11 import CKR
 
 BATCH_THREADS: Final = 2
-"""A second batch can overtake a slow one. More threads make the batches smaller, which costs CPU time."""
+"""The number of threads that send batches of key operations to the HSMs.
+
+A second batch can overtake a slow one. More threads make the batches smaller, which costs CPU time.
+"""
 GATHER_S: Final = 0.001
-"""The time that a batch waits for as many calls as were recently in progress. A member syncs its log for each batch,
-which costs as much as ten signatures. An application with one thread never waits."""
+"""The time that a batch of key operations waits to grow to the number of calls that were recently in progress.
+
+A member syncs its log for each batch, which costs as much as ten signatures. An application with one thread never
+waits.
+"""
 BLOCKING_THREADS: Final = 6
-"""With `BATCH_THREADS` no more than the client's connections, so that key generation can't delay a signature."""
+"""The number of threads for other calls that wait for an HSM, such as key generation.
+
+Together with `BATCH_THREADS` it doesn't exceed the client's connections, so that key generation can't delay a
+signature.
+"""
 CALLS_WAITING_MAX: Final = 1_024
-"""Each waiting call is a thread of the application. Above the limit, calls fail with CKR_DEVICE_MEMORY."""
+"""The maximum number of calls that wait for an HSM, each of which is a thread of the application.
+
+Further calls fail with CKR_DEVICE_MEMORY.
+"""
 _DISCARD_BYTES: Final = 1 << 20
 
 
@@ -53,7 +66,9 @@ class Server:
         warn: Callable[[str], None],
         aes_mechanisms: tuple[int, ...] = (),
     ) -> None:
-        """`send` writes all of its bytes to the application. `warn` prints a line that explains an error.
+        """Creates the server for one application.
+
+        `send` writes all of its bytes to the application. `warn` prints a line that explains an error.
 
         `aes_mechanisms` is the CKA_ALLOWED_MECHANISMS of new AES keys whose template has none.
         """
@@ -152,7 +167,10 @@ class Server:
                 self._has_uses.notify()
 
     def _next_batch(self) -> list[_QueuedUse]:
-        """Waits for calls. Returns none once the server is closed."""
+        """Waits for queued key operations, and returns them as a batch.
+
+        The batch is empty once the server is closed.
+        """
         with self._gathering, self._has_uses:
             self._has_uses.wait_for(lambda: self._uses or self._is_closed)
             self._has_uses.wait_for(lambda: len(self._uses) >= self._expected_uses, GATHER_S)
@@ -173,7 +191,10 @@ class Server:
             self._send(b"".join(responses))
 
     def _response(self, tag: int, call: rpc.Call, run: Callable[[], Values | PendingUse]) -> bytes:
-        """Returns nothing if the call needs a further operation, which is then queued."""
+        """Runs a call, and returns its encoded response or error.
+
+        If the call needs an operation from an HSM, it queues that and returns b"".
+        """
         try:
             result = run()
             if not isinstance(result, PendingUse):

@@ -55,7 +55,7 @@ _TIGHTER: Final[dict[int, bool]] = {
     **dict.fromkeys((*USAGE_ATTRIBUTES, CKA.EXTRACTABLE), False),
     CKA.SENSITIVE: True,
 }
-"""The only value to which a copy may change each of these flags."""
+"""Maps each PKCS #11 flag to the stricter of its values, the only one to which a copy of an object may change it."""
 
 
 def class_of(template: Template) -> CKO:

@@ -15,7 +15,7 @@ _PARTICULAR: Final = {
     "aws:principalorgpaths": _ORGANISATION,
     "aws:userid": re.compile(r"(AIDA|AROA)[A-Z0-9]+(:.*)?|[0-9]{12}"),
 }
-"""For each condition key, the values that no stranger has or can choose."""
+"""The values of each condition key that no stranger has or can choose."""
 # The key is absent for an account in no organisation. So IfExists and ForAllValues open an Allow to such accounts, and
 # ForAnyValue exempts them from a Deny.
 _REQUIRING: Final = re.compile(r"(ForAnyValue:)?String(Equals|EqualsIgnoreCase|Like)")

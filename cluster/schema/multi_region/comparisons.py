@@ -1,4 +1,4 @@
-"""Whether the region has compared its multi-Region keys with each linked region since they were last apart.
+"""Records whether this region has compared its multi-Region keys with each linked region since they lost contact.
 
 Meanwhile the other region may have promoted its replicas and rotated them. A comparison counts only in the Raft term of
 the leader that made it. So it ends with every restart of this region, before any node serves again, and needs no write.
@@ -21,7 +21,10 @@ class ComparisonRecord(Record, frozen=True):
 
 
 class NoteComparison(Body, frozen=True, tag=227):
-    """Internal: the leader of `term` has compared all keys with a region or, with the term 0, has lost contact."""
+    """An internal command that records that the leader of `term` has compared all keys with a linked region.
+
+    With the term 0, it records that contact with that region was lost.
+    """
 
     since: ClassVar[int] = features.FAILBACK.since
 
@@ -34,7 +37,10 @@ def is_compared(state: StateReader, region: str, term: Term) -> bool:
 
 
 def uncompared_regions(state: StateReader, account: str, term: Term) -> list[str]:
-    """Returns the linked regions that may have material for the account of which this one hasn't even heard."""
+    """Returns the account's linked regions with which the leader of `term` hasn't compared keys since losing contact.
+
+    Those with an inactive link count too. They may have key material of which this region hasn't even heard.
+    """
     if region_version(state) < features.FAILBACK.since:
         return []
     links = (link for link in load_links(state) if link.carries(account))

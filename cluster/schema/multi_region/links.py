@@ -55,7 +55,10 @@ class LinkKeys(Record, frozen=True):
 
 
 class LinkPeer(Record, frozen=True):
-    """The other side of a link. Its id and keys are from its offer, and it reports the rest over the link."""
+    """The region at the other end of a link.
+
+    Its id and public keys come from the offer that the operators exchanged. It reports the other fields over the link.
+    """
 
     region_id: str
     keys: LinkKeys
@@ -76,10 +79,16 @@ class LinkRecord(Record, frozen=True):
     created: ClusterTime
     addresses: tuple[str, ...] = ()  # Set by an operator. If there are any, they are used instead of the peer's own.
     incarnation: int = 0
-    """Rises whenever an operator accepts or confirms the link. It tells a restored region from its original."""
+    """A number that tells a restored copy of this region from its original.
+
+    It rises whenever an operator accepts or confirms the link.
+    """
     peer: LinkPeer | None = None  # None if and only if the state is OFFERED.
     is_restoring: bool = False
-    """Whether this region may lack writes that it had acknowledged: from a hold or confirmation until it is active."""
+    """Whether this region may have lost acknowledged writes, and has yet to fetch them from the linked region.
+
+    It is true from when a restore pauses the link, or an operator confirms it, until the link is active.
+    """
     replaced_incarnations: Annotated[tuple[int, ...], Since(5)] = ()  # The peer's latest former ones, oldest first.
 
     @property
@@ -93,13 +102,16 @@ class LinkRecord(Record, frozen=True):
         return self.addresses or (() if self.peer is None else self.peer.addresses)
 
     def is_superseded(self, incarnation: int) -> bool:
-        """Whether another copy of the peer has confirmed the link since this incarnation."""
+        """Whether `incarnation` identifies an outdated copy of the linked region.
+
+        A copy is outdated once another one, restored from a backup for example, has confirmed the link.
+        """
         return incarnation in self.replaced_incarnations or (
             self.peer is not None and incarnation < self.peer.incarnation
         )
 
     def yields_to(self, incarnation: int, *, now: int, version: int) -> bool:
-        """Whether this incarnation may replace the peer's stored one.
+        """Whether the copy of the linked region that `incarnation` identifies may replace the copy that is stored.
 
         Incarnations are ordered by their dates, but a date in the future proves nothing. Otherwise: B confirms the link
         while its clocks are a year fast, and is later restored from an older backup. It is refused for a year.
@@ -110,11 +122,11 @@ class LinkRecord(Record, frozen=True):
         return incarnation > self.peer.incarnation or (is_misdated and version >= features.REPLACED_INCARNATIONS.since)
 
     def allows(self, account: str) -> bool:
-        """Whether this region's operators have listed the account."""
+        """Whether this region's operators allow the link to replicate the account's keys."""
         return account in self.accounts
 
     def carries(self, account: str) -> bool:
-        """Whether the operators of both regions have listed the account."""
+        """Whether the operators of both regions allow the link to replicate the account's keys."""
         return self.allows(account) and self.peer is not None and account in self.peer.accounts
 
     def __repr__(self) -> str:
@@ -199,7 +211,10 @@ class RemoveRegionLink(Body, frozen=True, tag=223):
 
 
 class ConfirmRegionLink(Body, frozen=True, tag=224):
-    """Starts a new incarnation of this side, which supersedes any other copy of this region."""
+    """An operator's command that makes this copy of the region the link's owner, as is needed after a restore.
+
+    The link gets a new incarnation number, and the linked region then rejects any other copy.
+    """
 
     since: ClassVar[int] = features.REGION_LINKS.since
 
@@ -208,7 +223,7 @@ class ConfirmRegionLink(Body, frozen=True, tag=224):
 
 
 class ActivateRegionLink(Body, frozen=True, tag=225):
-    """Internal: this incarnation has caught up with the other region."""
+    """An internal command that activates a link, once this region has caught up with the linked one."""
 
     since: ClassVar[int] = features.REGION_LINKS.since
 
@@ -217,7 +232,7 @@ class ActivateRegionLink(Body, frozen=True, tag=225):
 
 
 class UpdateLinkedRegion(Body, frozen=True, tag=226):
-    """Internal: the other region has reported another incarnation, or other accounts or addresses."""
+    """An internal command that stores a linked region's new accounts, addresses or incarnation number."""
 
     since: ClassVar[int] = features.REGION_LINKS.since
 

@@ -24,11 +24,14 @@ MEMBERS_MAX: Final = 65
 MATERIALS_MAX: Final = 8_192
 """The most materials that a key accepts from other regions: 2,000 years of the shortest rotation period."""
 ROW_PREFIX: Final = b"mrk-"
-"""Selects the multi-Region keys in the table of keys."""
+"""The prefix of multi-Region keys' ids, which selects their rows in the table of keys."""
 PRIMARY: Final = "PRIMARY"
 REPLICA: Final = "REPLICA"
 LOSS_SUSPECTED_NS: Final = DELETION_WINDOW_DAYS_MIN * DAY
-"""The time after a restore in which a missing key may be a lost one. No deletion scheduled since is that quick."""
+"""The time after a restore during which a missing key is suspected to have been lost by the restore.
+
+No deletion that was scheduled since can complete that quickly.
+"""
 
 _ACCOUNT_BYTES: Final = 12
 _TIME_BYTES: Final = 8
@@ -74,7 +77,7 @@ def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
 
 
 def ready_material(key: KeyRecord) -> bytes:
-    """Returns the id of the pending material if this key has it, in its region's archive too, or else empty bytes."""
+    """Returns the id of the key's next material if this region has it and needn't wait for its archive, or else b""."""
     pending = None if key.multi_region is None else key.backing_key(key.multi_region.config.pending)
     return pending.id if pending is not None and pending.token and not pending.awaits_archive else b""
 
@@ -85,7 +88,10 @@ def material_ids(key: KeyRecord) -> tuple[bytes, ...]:
 
 
 def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
-    """Returns the ids of the materials that the key needn't pull: `material_ids`, and those that await an import."""
+    """Returns the ids of the materials that the key needn't fetch from other regions.
+
+    These are `material_ids`, and those that a caller has yet to import.
+    """
     return tuple(one.id for one in key.backing_keys if one.is_bound)
 
 
@@ -95,7 +101,10 @@ def is_restoring(state: StateReader, account: AccountId) -> bool:
 
 
 def may_lack_admissions(state: StateReader) -> bool:
-    """Whether any key may have related keys that a restore has forgotten, so that any region can be dropped from it."""
+    """Whether a restore may have made this region forget some of its keys' replicas.
+
+    If so, an operator may remove any region from a key, even one that the key doesn't list.
+    """
     region = load_region(state)
     if region is None or region.version < features.ROSTERS.since:
         return False
@@ -140,7 +149,7 @@ def load_update(state: StateReader, region: str, key_id: KeyId) -> KeyUpdateReco
 
 
 def queue_update(state: StateWriter, region: str, key: KeyRecord, now: ClusterTime, index: LogIndex) -> None:
-    """Queues the key for `region`. If it is queued already, it keeps its place."""
+    """Queues the key's state to be sent to `region`. If the key is queued already, it keeps its place."""
     queued = load_update(state, region, key.key_id)
     if queued is not None and queued.account != key.account:  # The id belonged to a key that was deleted.
         remove_update(state, region, key.key_id, queued)

@@ -58,7 +58,7 @@ class DropReplica(Body, frozen=True, tag=236):
 
 
 class ReadmitReplica(Body, frozen=True, tag=239):
-    """An operator makes a region that still has a related key a member again."""
+    """An operator's command that resumes sharing a key with a region that still has a copy of it."""
 
     since: ClassVar[int] = features.ROSTERS.since
 

@@ -1,4 +1,4 @@
-"""The command for the reports that related keys exchange."""
+"""The reports in which regions tell each other the state of a multi-Region key, and the command that merges one."""
 
 from typing import Annotated, ClassVar, Final
 
@@ -33,7 +33,7 @@ class KeyReport(Part, frozen=True):
 
 
 class SharedMaterial(Part, frozen=True):
-    """A backing key from a related key."""
+    """One version of a multi-Region key's material, as received from another region."""
 
     id: bytes
     secret: bytes  # Wrapped to the receiver on a link, and a key token in a command. Empty for imported material.

@@ -14,11 +14,14 @@ from keycluster.cluster.schema.records import Record
 ENTRIES_MAX: Final = 256
 """The most region names that can ever have shared one key."""
 UNLINKED_ENTRIES_MAX: Final = 128
-"""Beyond this many entries, reports only add linked regions. So invented names can't fill a roster."""
+"""The size of a key's list of regions beyond which another region's report can add only linked regions.
+
+So invented names can't fill the list.
+"""
 
 
 class Stage(IntEnum):
-    """The progress of one admission. It only rises."""
+    """The progress of adding a region to a multi-Region key. It only rises, until the region is added again."""
 
     OFFERED = 0  # ReplicateKey was called, and the region hasn't accepted yet.
     JOINED = 1
@@ -27,7 +30,7 @@ class Stage(IntEnum):
 
 
 class Admission(Record, frozen=True):
-    """A roster's entry for one region name: its latest admission, and its latest drop."""
+    """One region's entry in a key's list of regions: when it was last added (admitted) and last removed (dropped)."""
 
     region: str
     generation: int = 0  # Rises with each admission, to at least its cluster time. 0 if it is from version 3.
@@ -61,8 +64,11 @@ class Admission(Record, frozen=True):
 class Roster(Record, frozen=True):
     entries: tuple[Admission, ...]  # Sorted by region.
     horizon: int = 0
-    """The highest revision of version 3 that the roster has followed. An admission until then that it doesn't list may
-    have been dropped, because version 3 left no entry."""
+    """The highest revision of the key's configuration that this list of regions took over from region version 3.
+
+    That version kept no record of removals. So a region that was added until then, and isn't listed, may have been
+    removed.
+    """
 
     @property
     def listed(self) -> tuple[str, ...]:
@@ -70,7 +76,10 @@ class Roster(Record, frozen=True):
 
     @property
     def expelled(self) -> dict[str, int]:
-        """Maps regions to drop ids: `Admission.dropped`, or 0 if one only counts as dropped."""
+        """Maps each region that was removed (dropped) from the key to the id of its removal.
+
+        The id is 0 if the removal is only assumed, because a primary of region version 3 doesn't list the region.
+        """
         unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
         return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}
 

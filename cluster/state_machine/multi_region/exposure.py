@@ -1,4 +1,6 @@
-"""Tracks whether a region that was dropped after a dispute may have the key's current material.
+"""Tracks whether a region that was removed (dropped) from a key may still have the key's current material.
+
+That can happen after a *dispute*, in which a third region went on sharing material with it.
 
 Neither the order in which materials arrive nor the clocks of different regions show that one was generated after a
 drop. So the primary states the drops that it knew at each rotation, and any other material counts as exposed.
@@ -13,14 +15,14 @@ from keycluster.cluster.types import ClusterTime
 
 
 def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
-    """Records that another member shares material with these regions, which this key doesn't list."""
+    """Records that another region shares the key's material with these regions, which it doesn't list."""
     drops = {one.region: one for one in shared_of(key).disputes}
     drops |= {region: Drop(region, roster_of(key).entry(region).dropped) for region in regions}
     return with_shared(key, disputes=tuple(drops[region] for region in sorted(drops)))
 
 
 def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary with a configuration that names the drops before this newly generated material."""
+    """Returns the primary key with a record of the regions that had been removed when `material` was generated."""
     drops = _drops(key)
     if not drops:
         return key
@@ -29,7 +31,10 @@ def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRec
 
 
 def exposed_to(key: KeyRecord) -> list[str]:
-    """Returns the regions that were disputed and are dropped, unless the current material is from after their drop."""
+    """Returns the regions that were removed from the key, but may have got its current material through a third region.
+
+    A region is left out if the primary knew of its removal when it generated that material.
+    """
     shared = shared_of(key)
     if not shared.disputes or not key.backing_keys or key.spec != SYMMETRIC_DEFAULT or key.imported is not None:
         return []  # Other keys get no new material from other regions.

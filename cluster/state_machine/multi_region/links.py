@@ -130,7 +130,7 @@ def activate_link(transition: Transition, body: ActivateRegionLink) -> None:
 
 
 def update_linked_region(transition: Transition, body: UpdateLinkedRegion) -> None:
-    """Stores the other region's report, unless a later one is stored already."""
+    """Stores the accounts and addresses that a linked region has reported, unless a later report is stored already."""
     link, new = _existing(transition, body.peer_region), body.peer
     _check_peer(new)
     old = link.peer
@@ -151,7 +151,7 @@ def note_comparison(transition: Transition, body: NoteComparison) -> None:
 
 
 def hold_links(state: StateWriter) -> None:
-    """Holds all accepted links, after a restore or a recovery that may have lost writes."""
+    """Pauses all accepted links until they are confirmed, after a restore or recovery that may have lost writes."""
     for link in load_links(state):
         if link.is_open:
             put_link(state, replace(link, state=LinkState.HELD, is_restoring=True))

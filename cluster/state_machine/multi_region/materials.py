@@ -46,7 +46,10 @@ def _with_new_materials(
 
 
 def _follow_config(transition: Transition, key: KeyRecord, materials: list[BackingKey]) -> KeyRecord:
-    """Returns the key with these materials. It keeps its current one until it has the one that the primary names."""
+    """Returns the key with these materials, and the current material and rotation schedule that its primary has chosen.
+
+    The key keeps its current material until it has the one that the primary names.
+    """
     config, has_roster = shared_of(key).config, shared_of(key).roster is not None
     key = replace(key, rotation_period_days=config.rotation_period_days, rotation_next=config.rotation_next)
     if not materials:

@@ -1,4 +1,6 @@
-"""Changes a key's roster: by this region's own commands, and by as much of a report as its sender may decide.
+"""Updates a key's *roster*, the list of regions that share it, from local commands and other regions' reports.
+
+A report counts only as far as its sender may decide.
 
 Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
 """
@@ -26,7 +28,7 @@ from keycluster.cluster.wire.errors import LimitExceededException
 
 
 def with_roster(key: KeyRecord, roster: Roster) -> KeyRecord:
-    """Raises LimitExceededException if other regions couldn't accept the roster."""
+    """Returns the key with a new list of regions. Raises LimitExceededException if the list is too long."""
     if len(roster.listed) > MEMBERS_MAX or len(roster.entries) > ENTRIES_MAX:
         raise LimitExceededException(
             f"A multi-Region key has at most {MEMBERS_MAX - 1} replicas, and {ENTRIES_MAX} regions in its lifetime."
@@ -40,7 +42,7 @@ def with_entry(key: KeyRecord, region: str, **fields: object) -> KeyRecord:
 
 
 def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: ClusterTime) -> KeyRecord:
-    """Returns the key with a new admission of the region, which overrides the drops that are known here."""
+    """Returns the key with `region` added to its regions, overriding every removal of it that is known here."""
     shared, known = shared_of(key), roster_of(key).entry(region)
     # M1. Otherwise: B's replica is deleted, and A offers another while its clocks are slow. The old entry wins the
     # merge, so B stays gone.
@@ -50,7 +52,10 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
 
 
 def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
-    """Orders configurations. A dropped primary's lose to all others, and its readmission doesn't revive them."""
+    """Returns the sort key that decides which of a key's conflicting configurations wins.
+
+    Those written by a primary that was removed from the key lose to all others, even after its region is added again.
+    """
     # M6. With the rank alone: A drops B, B promotes itself, and C, which has missed the drop, follows B. C reports that
     # higher rank, and A steps down for the region that it has dropped. Without `is_alone` and `tenure`, the same
     # happens when A readmits B.
@@ -61,7 +66,10 @@ def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Ran
 def with_senders_entry(
     state: StateReader, key: KeyRecord, report: KeyReport, *, region: str, region_id: str
 ) -> KeyRecord:
-    """Merges a region's statement about itself. It can accept an offer or reveal its drop, but not readmit itself."""
+    """Returns the key after merging what the reporting region says about its own membership.
+
+    The region can accept a replica or reveal that it was removed, but can't add itself again.
+    """
     roster = roster_of(key)
     known = roster.entry(region)
     # M3. Otherwise: B is rebuilt and gets a new replica. The old B returns, and its report rebinds the entry to it.
@@ -82,7 +90,10 @@ def with_senders_entry(
 
 
 def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
-    """Whether to believe an unknown admission: its sponsor may have been lost, or this region restored."""
+    """Whether to believe a region's claim that it was added to the key, although this region never heard of that.
+
+    The region that added it may have been lost, or this region restored from an earlier backup.
+    """
     roster, link = roster_of(key), load_link(state, claim.region)
     # M7. If no claim counted: A replicates to C, and is lost before B hears of it. B is promoted, and rotates without
     # C. M2 limits this to regions that can't have been dropped, and whose sponsor is still a member.
@@ -94,7 +105,10 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether a member's report is from after its latest admission. Before that, it may have dropped everybody."""
+    """Whether the sender wrote its report after learning that it was last added to the key.
+
+    An earlier report can't be trusted: while the sender was removed, it may have removed all other regions.
+    """
     if report.roster is None:
         return True
     claim, known = report.roster.entry(region), roster_of(key).entry(region)
@@ -102,12 +116,12 @@ def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, regio
 
 
 def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *, region: str) -> KeyRecord:
-    """Merges a member's statements about all other regions."""
+    """Returns the key after merging what the reporting region says about the membership of all other regions."""
     shared, roster = shared_of(key), roster_of(key)
     if report.roster is not None:
         ours, theirs = (roster, shared.config), (report.roster, report.config)
         entries = {
-            *_believed(key, report.roster, sender=region),
+            *_accepted_entries(key, report.roster, sender=region),
             *version_3_peers.possible_drops(*ours, *theirs),
             *version_3_peers.possible_drops(*theirs, *ours),
         }
@@ -124,8 +138,11 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
     return with_roster(key, replace(merged, horizon=max(roster.horizon, horizon)))
 
 
-def _believed(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
-    """Yields the reported entries, except hearsay that would list a region which may have been dropped."""
+def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
+    """Yields those entries of another region's membership list that this region accepts.
+
+    If a region may have been removed, only the region that added it again is believed about that.
+    """
     shared, roster = shared_of(key), roster_of(key)
     for entry in reported.entries:
         known = roster.entry(entry.region)
@@ -144,14 +161,20 @@ def _believed(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admi
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
-    """Returns another region's entry, without this region as the sponsor of an admission that it doesn't remember."""
+    """Returns a reported membership entry, corrected if it says that this region (`here`) added a region.
+
+    Unless this region remembers doing so, the added region itself is named as the sponsor instead.
+    """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
     return entry if is_own or entry.sponsor != here else replace(entry, sponsor=entry.region)
 
 
 def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the sender lists only regions that are listed here, or whose drop it will accept from this region."""
+    """Whether the sender will share the key only with regions that this region shares it with too.
+
+    It may still list a removed region, if it will accept the removal when this region reports it.
+    """
     if report.roster is None:
         return True
     roster, here = roster_of(key), shared_of(key).region
@@ -160,12 +183,15 @@ def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
 
 
 def lists_more(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether this key lists a region that the sender doesn't, and so could pass its material on to a dropped one."""
+    """Whether this region shares the key with a region that the report's sender doesn't list.
+
+    If so, it could pass the sender's material on to a region that the sender has removed.
+    """
     return report.roster is not None and not {*roster_of(key).listed} <= {*report.roster.listed}
 
 
 def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether the sender of a report that has been applied may get material."""
+    """Whether this region may send key material to the sender of a report, which must have been merged already."""
     # M5. Otherwise: A has dropped B, but C lists B by an admission that A doesn't believe. C pulls A's new material,
     # and B pulls it from C.
     is_merged = knows_own_admission(key, report, region=region, region_id=region_id)
@@ -173,7 +199,10 @@ def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
-    """Entries beyond the limits are skipped. Refusing the report would also refuse the drop of their author."""
+    """Whether a reported entry can be added to the key's list of regions without exceeding its size limits.
+
+    The caller skips other entries: refusing the whole report would also refuse the removal of their author.
+    """
     # M13. Otherwise: a stolen B fills A's and C's rosters with different invented regions. Their union is too large, so
     # C refuses the report in which A drops B.
     if entry.is_listed and not roster.entry(entry.region).is_listed and len(roster.listed) >= MEMBERS_MAX:

@@ -38,7 +38,10 @@ from keycluster.cluster.wire.errors import AlreadyExistsException, NotFoundExcep
 
 
 def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Raises KmsError to refuse the report's offer."""
+    """Returns the key after merging another region's report of its own copy.
+
+    Raises KmsError if the report offers a replica that this region refuses.
+    """
     before = shared_of(key)
     if report.roster is None:
         report = replace(report, config=version_3_peers.upgraded_config(key, report.config))
@@ -70,16 +73,19 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
         if agrees_on_members(key, report):
             key = _merge_members_state(transition, key, body, report)
         else:
-            key = with_disputes(key, _contested(key, report))
+            key = with_disputes(key, _listed_only_by_sender(key, report))
     elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
         # The exception to M3. Otherwise: A and B drop and then readmit each other. Each ignores the other's reports
         # until that one knows of its readmission, so neither learns it.
         key = with_roster(key, roster_of(key).merged(own))
-    return _conclude(transition, _note_report(key, body, report), before)
+    return _adjust_to_roster(transition, _note_report(key, body, report), before)
 
 
-def _contested(key: KeyRecord, report: KeyReport) -> list[str]:
-    """Returns the regions that only the sender lists, except those whose drop it merely hasn't heard of yet."""
+def _listed_only_by_sender(key: KeyRecord, report: KeyReport) -> list[str]:
+    """Returns the regions that the sender shares the key with, but this region doesn't.
+
+    It leaves out those whose removal the sender merely hasn't heard of yet.
+    """
     roster, here = roster_of(key), shared_of(key).region
     return [
         entry.region
@@ -91,7 +97,10 @@ def _contested(key: KeyRecord, report: KeyReport) -> list[str]:
 
 
 def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:
-    """Lets an existing key rejoin, unless that would change it: the caller has no permission in this region."""
+    """Accepts another region's ReplicateKey for a key that still exists here, which makes it a replica again.
+
+    Raises AlreadyExistsException if the key would have to change, because the caller has no permission in this region.
+    """
     offer, own = report.offer, roster_of(key).entry(before.region)
     is_new = not before.is_member if report.roster is None else own.stage is Stage.OFFERED
     if offer is None or not is_new or not own.is_listed or not own.is_for(before.region_id):
@@ -131,7 +140,10 @@ def _merge_members_state(
 
 
 def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Ends whatever waited for the sender to have the key's configuration: a creation, a handover or its return."""
+    """Returns the key after noting that the sender has the same configuration as this region.
+
+    That can complete a new replica or a change of primary, or show that a region which counted as lost is back.
+    """
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
     # M12. Otherwise: a new replica is enabled after its first page of materials, and can't decrypt with the others.
@@ -190,11 +202,14 @@ def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport
             entry.stage is Stage.JOINED or before.config.primary in (region, before.region)
         )
         key = with_related(key, RelatedKey(region, generation=entry.generation, is_missing=is_expected))
-    return _conclude(transition, key, before)
+    return _adjust_to_roster(transition, key, before)
 
 
 def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> bool:
-    """Whether a caller has deleted the sender's absent key. Otherwise it is missing, and its region stays listed."""
+    """Whether the sender's copy of the key, which it no longer has, is known to have been deleted on purpose.
+
+    Otherwise it counts as missing, and its region stays listed.
+    """
     known, entry = shared_of(key).related_in(body.region), roster_of(key).entry(body.region)
     # M9. Otherwise: A's deletion waits for B's replica. B is rolled back to before that replica, and doesn't notice.
     # A takes the absence for a deletion, and gives the last copy a deletion date.
@@ -205,8 +220,8 @@ def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyRep
     return entry.admits(body.region_id) and seen == (body.region_id, body.incarnation, entry.generation)
 
 
-def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
-    """Draws the conclusions from a changed roster."""
+def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
+    """Returns the key with its primary, materials and scheduled deletion adjusted to its changed list of regions."""
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)
     has_stepped_down = config.handover is not None and config.handover.region == shared.region
@@ -231,7 +246,10 @@ def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> Ke
 
 
 def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
-    """Whether their keys are gone. Another region's word isn't proof while a key's own last report stands."""
+    """Whether the key's copies in these regions are known to be deleted.
+
+    A third region's word isn't proof while a copy's own last report says that it exists.
+    """
     roster = roster_of(key)
     # M10. Otherwise: a stolen B reports C's replica and its own as deleted, and A's deletion begins.
     is_any_left = any(one.region_id and not roster.entry(one.region).is_dropped for one in shared_of(key).related)

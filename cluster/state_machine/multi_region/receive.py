@@ -123,19 +123,22 @@ def _must_ask(
     pulls = body.lacks_more and (has_progressed or not is_current)
     if shared.roster is None:
         return pulls
-    if _sighting(key, region) != _sighting(merged, region) and not is_current:
+    if _known_replica_identity(key, region) != _known_replica_identity(merged, region) and not is_current:
         return True  # The report may be late, and a response from before the key's creation may still be in flight.
     # Two regions that both withhold material must not take turns at pulling it.
     return pulls and may_supply(merged, body.report, region=region, region_id=body.region_id)
 
 
-def _sighting(key: KeyRecord, region: str) -> tuple[str, int, int]:
+def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]:
     related = shared_of(key).related_in(region)
     return related.region_id, related.incarnation, related.generation
 
 
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
-    """Acts on the merged state, and returns the event to audit."""
+    """Stores the key after a report was merged into it, and returns the event to audit.
+
+    It also decides on an offered role of primary, and deletes an empty replica that the primary has given up.
+    """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:
         destroy_key(transition, key)  # It came from an offer that the primary had already given up.
@@ -149,7 +152,10 @@ def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_dec
 
 
 def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent | None:
-    """Returns the most important effect of a message. `received` is from before the decision on a handover."""
+    """Returns the audit event for the most important change that a message made to the key, or None.
+
+    `received` is the configuration before this region accepted or refused the role of primary.
+    """
     primary, handover = received.primary, received.handover
     # The replay after a restore needs the drops that this region has learnt, as much as its own.
     if dropped := dict(sorted(_dropped(merged).items() - _dropped(key).items())):
@@ -167,7 +173,7 @@ def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent |
 
 
 def _dropped(key: KeyRecord) -> dict[str, int]:
-    """Returns the other regions that are dropped."""
+    """Returns the other regions that were removed from the key, each with the id of its removal."""
     shared = shared_of(key)
     expelled = {} if shared.roster is None else shared.roster.expelled
     return {region: drop_id for region, drop_id in expelled.items() if region != shared.region}

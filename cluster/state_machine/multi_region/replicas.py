@@ -67,7 +67,10 @@ from keycluster.cluster.wire.errors import (
 )
 
 UPDATING_NS: Final = 60 * SECOND
-"""The longest time in the state Updating, which refuses DisableKey. The handover itself may take any time."""
+"""The longest time that a key stays in the state Updating, which refuses DisableKey, after UpdatePrimaryRegion.
+
+The change of primary itself may take any time.
+"""
 
 
 def check_primary(transition: Transition, key: KeyRecord) -> None:
@@ -130,7 +133,7 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
 
 
 def _check_member(transition: Transition, key: KeyRecord) -> None:
-    """Raises KMSInvalidStateException if the key still lists regions that have dropped it."""
+    """Raises KMSInvalidStateException if the key's other regions have removed this one, but it still lists them."""
     shared = shared_of(key)
     if shared.others and not shared.is_member:
         raise KMSInvalidStateException(
@@ -154,7 +157,10 @@ def creation_actions(offer: ReplicaOffer) -> tuple[str, ...]:
 
 
 def _authorise_creation(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> None:
-    """AWS evaluates the caller's policies in the replica's region. Here only the caller's own region has them."""
+    """Checks that the caller's policies allow it to create the replica.
+
+    AWS evaluates the caller's policies in the replica's region. Here only the caller's own region has them.
+    """
     values: Values = {
         **values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check),
         ("aws:RequestedRegion", ""): (shared_of(replica).region,),
@@ -164,7 +170,10 @@ def _authorise_creation(transition: Transition, replica: KeyRecord, offer: Repli
 
 
 def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> operations.UpdatePrimaryRegionResponse:
-    """Steps down in favour of a replica, which then accepts the role or hands it back (`receive.py`)."""
+    """Applies UpdatePrimaryRegion: this key steps down in favour of a replica.
+
+    That replica then accepts the role of primary or hands it back (`receive.py`).
+    """
     key, region = transition.key(body.key), body.primary_region
     check_primary(transition, key)
     shared, arn = shared_of(key), transition.arn(key)
@@ -184,7 +193,7 @@ def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> 
 
 
 def _blocks_handover(shared: MultiRegion, successor: str) -> str:
-    """Returns a region that must acknowledge an earlier update first, or "".
+    """Returns a region that must acknowledge an earlier update before the primary can move to `successor`, or "".
 
     Every member must know the successor, or it would ignore its reports. And a predecessor that didn't know of this
     primary could take the role back, if this key were deleted after the next handover.
@@ -243,8 +252,10 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 
 
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
-    """Drops a region at the primary. Any key can drop a region that it doesn't list, but that has a related key
-    or is listed by another member.
+    """Removes (drops) a region from a multi-Region key, so that it gets no more key material.
+
+    Normally only the primary can do that. But any key can drop a region that it doesn't list, if that region has a
+    related key or another member lists it.
 
     A restored key can drop any region, because it may have forgotten that region, or its own promotion. A replay
     passes the original `drop_id`.
@@ -273,7 +284,7 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
 
 
 def _may_start_deletion(transition: Transition) -> bool:
-    """Whether the drop of a primary's last replica may start its scheduled deletion (custody rule C1).
+    """Whether removing a primary's last replica may start the primary's scheduled deletion (custody rule C1).
 
     A drop is a revocation, so it needs neither approval nor the scope `all`. But if the replica's region is lost, it
     would destroy the key's last copy. A replayed drop may have been made in that way too.
@@ -285,7 +296,7 @@ def _may_start_deletion(transition: Transition) -> bool:
 
 
 def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:
-    """Makes a linked region's related key a member again. Idempotent.
+    """Resumes sharing a key with a linked region that still has a copy of it. Idempotent.
 
     A replica can do it too, because the region that it doesn't list may be the primary's.
     """
@@ -305,7 +316,10 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
 
 
 def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.AcceptSingleCopyResponse:
-    """Idempotent. A later loss is reported again."""
+    """Clears the warning that a key has lost its last copy in another region.
+
+    Idempotent. A later loss is reported again.
+    """
     key = _multi_region_key(transition, body.key_id)
     transition.put_key(with_shared(key, lost_copy=""), replacing=key)
     return admin.AcceptSingleCopyResponse(key_id=transition.arn(key))

@@ -17,7 +17,7 @@ from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import ValidationException
 
 TEXT_CHARACTERS_MAX: Final = 4_096
-"""The limit on a foreign caller's ARN, and on a refusal."""
+"""The maximum length of a caller's ARN, and of an error message, in another region's report."""
 _COUNTER_STEP_NS: Final = 1_000_000
 _PROVENANCES_MAX: Final = 2
 
@@ -42,7 +42,11 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 
 
 def _reported_config(shared: MultiRegion) -> KeyConfig:
-    """A dropped key reports the lowest rank, because a region of version 3 would adopt its promotion at a new link."""
+    """Returns the key's configuration as it is reported to other regions.
+
+    If this region was removed from the key, that is a placeholder which loses to any other. Otherwise a newly linked
+    region of version 3 would accept this key's promotion to primary.
+    """
     if shared.roster is None or shared.is_member:
         return shared.config
     first = shared.roster.entries[0].region

@@ -62,7 +62,10 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
 
 
 def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
-    """Returns the key with a roster, if the region's version has them. Rows are migrated when they are next written."""
+    """Returns the key with a roster (its list of regions), if the region's version has rosters.
+
+    Rows are migrated when they are next written.
+    """
     shared = shared_of(key)
     if region.version < features.ROSTERS.since or shared.roster is not None:
         return key
@@ -76,7 +79,9 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
-    """Returns the key with a configuration that lists the roster's members, and the regions that it gives a role.
+    """Returns the key with its configuration's members updated from its list of regions (the roster).
+
+    The primary's region, and one that is handing that role over, are always included.
 
     A primary writes a new revision, which regions of version 3 need, unless a restore may have lost a later one.
     """
@@ -98,7 +103,7 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
 
 
 def obtainable_pending(key: KeyRecord) -> bytes:
-    """Returns the id of the pending material after a member has left.
+    """Returns the id of the key's next material if this region has it, or else b"". Call it after a region has left.
 
     If a new primary hasn't pulled that material yet, it may be gone with the member. Nothing was encrypted with it.
     """
@@ -126,7 +131,10 @@ def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: Clu
 def settle(
     state: StateWriter, key: KeyRecord, before: KeyRecord | None, now: ClusterTime, index: LogIndex
 ) -> KeyRecord:
-    """Returns the record to store in place of `before`, and queues it for the regions that need it."""
+    """Returns the key to store in place of `before`, with all consequences of the write applied.
+
+    It also queues the key for the regions that must hear of it.
+    """
     # M8. Otherwise: A rotates, and is restored from before that. Its next write gives the old configuration the highest
     # revision, and all regions go back to the old material.
     may_configure = shared_of(key).is_primary and (before is None or not is_restoring(state, key.account))
@@ -145,7 +153,7 @@ def settle(
         key = _note_lost_copy(key, before)
     if before is not None and _reported(key, version) == _reported(before, version):
         return key
-    for region in _audience(key, before):
+    for region in _regions_to_inform(key, before):
         if load_link(state, region) is not None:  # A new link begins with all related keys anyway.
             queue_update(state, region, key, now, index)
     return with_shared(key, clock=max(shared_of(key).clock + 1, now))
@@ -162,7 +170,10 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 
 
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
-    """Forgets a dispute if its region is a member again, or has left without a drop."""
+    """Returns the key without its outdated records of regions that only other members shared it with.
+
+    Such a record is outdated once its region is a member again, or has left without being removed.
+    """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
         return key
@@ -199,7 +210,10 @@ def _is_offering(shared: MultiRegion, region: str) -> bool:
 
 
 def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
-    """A new primary may still have to pull material that the configuration names. It must not unpublish that."""
+    """Whether the key has the current and the pending material that its configuration names.
+
+    A new primary may still have to fetch them, and mustn't remove them from the configuration meanwhile.
+    """
     config = shared_of(key).config
     known = (b"", *(one.id for record in (key, before) if record is not None for one in record.backing_keys))
     return config.current in (b"", *material_ids(key)) and config.pending in known
@@ -214,7 +228,10 @@ def finishable_rotation(key: KeyRecord) -> bytes | None:
 
 
 def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
-    """A primary's deletion window begins when it has no replica left, or has handed its role over."""
+    """Returns the key with its deletion state and date brought up to date.
+
+    A primary's deletion window begins when it has no replica left, or has handed its role over.
+    """
     shared = shared_of(key)
     if key.state not in DELETION_STATES:
         return with_shared(key, deletion_window_days=None, holds_deletion=False)
@@ -237,8 +254,11 @@ def announces_deletion(key: KeyRecord, version: int) -> bool:
     return version >= features.ANNOUNCED_DELETIONS.since and key.state is KeyState.PENDING_DELETION
 
 
-def _audience(key: KeyRecord, before: KeyRecord | None) -> list[str]:
-    """Returns the members before and after a write. In version 3, a replica only informs the primary."""
+def _regions_to_inform(key: KeyRecord, before: KeyRecord | None) -> list[str]:
+    """Returns the regions to inform of a write to the key: its members before and after it.
+
+    In region version 3, a replica only informs the primary.
+    """
     states = [shared_of(record) for record in (key, before) if record is not None]
     regions = {states[0].config.primary}
     if any(shared.config.primary == shared.region or shared.roster is not None for shared in states):

@@ -22,7 +22,10 @@ from keycluster.cluster.types import ClusterTime
 
 
 def accepts(key: KeyRecord, body: ReceiveKeyReport, link: LinkRecord) -> bool:
-    """A restored region may have forgotten a member, so while it catches up the lineage alone is enough."""
+    """Whether to merge a region's message about a key, which normally requires that the key lists that region.
+
+    A restored region may have forgotten a member, so while it catches up, any report of a related key is accepted.
+    """
     return body.region in shared_of(key).others or (link.state is LinkState.SYNCING and body.report is not None)
 
 

@@ -16,7 +16,10 @@ from keycluster.cluster.wire.errors import AlreadyExistsException
 
 
 def admitted_by(key: KeyRecord, entry: Admission) -> str:
-    """Returns the region that made an admission. Version 3 recorded no sponsor, and only its primary could admit."""
+    """Returns the region that added the entry's region to the key.
+
+    Region version 3 didn't record that, but only its primary could add regions.
+    """
     roster = roster_of(key)
     is_from_version_3 = not entry.sponsor or entry.generation <= roster.horizon
     was_dropped = roster.entry(entry.region).dropped != 0
@@ -31,7 +34,10 @@ def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool
 
 
 def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Unlists the regions in `roster` that version 3 may have dropped from `other`, unless `other` is merely behind."""
+    """Yields an entry marked UNLISTED for each region that `roster` lists, but that may have been removed from `other`.
+
+    Region version 3 kept no record of removals. Yields nothing if `other` is merely out of date.
+    """
     if other.horizon and not _descends(config, others_config):
         for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
             if entry.generation <= other.horizon and not other.entry(entry.region).is_dropped:
@@ -39,12 +45,18 @@ def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_conf
 
 
 def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
-    """Whether the configuration's writer knew the earlier one. Promotions can fork the history."""
+    """Whether `config` was written with knowledge of the configuration `earlier`.
+
+    That isn't always so, because forced promotions can fork a key's history.
+    """
     return config.rank > earlier.rank and (not config.promotions or config.rank[:-1] == earlier.rank[:-1])
 
 
 def entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Iterator[Admission]:
-    """Yields the entries that make the roster follow a configuration of version 3, unless that could undo a drop."""
+    """Yields the updates that make the key's list of regions match a configuration from a region of version 3.
+
+    It adds no region if that could undo a removal.
+    """
     shared, roster = shared_of(key), roster_of(key)
     previous, is_ahead = shared.related_in(sender).members, _descends(config, shared.config)
     for region in sorted({*config.members} ^ {*roster.listed}):
@@ -67,7 +79,10 @@ def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
 
 
 def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Refuses an offer that can't override this region's drop, or the primary would keep waiting for its replica."""
+    """Raises AlreadyExistsException if a primary of version 3 offers a replica to a removed region.
+
+    That version can't undo the removal, so the primary would keep waiting for its replica.
+    """
     if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
         raise AlreadyExistsException(
             f"{transition.arn(key)} still exists, and release 0.3.0 can't undo its drop. Upgrade region "
@@ -76,5 +91,8 @@ def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> No
 
 
 def follows_dropped_primary(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the sender would keep a configuration that has lost here, because version 3 only compares ranks."""
+    """Whether the sender, a region of version 3, would keep following a primary that was removed from the key.
+
+    That version compares configurations only by rank, and ignores removals.
+    """
     return report.roster is None and report.config.rank > shared_of(key).config.rank

@@ -57,13 +57,13 @@ DENIALS_PREFIX: Final = "restored-denials-"
 
 
 class Change(NamedTuple):
-    """A revocation that isn't in effect yet."""
+    """The state change that repeats one revocation which a restored region lacks."""
 
     resource: str | None
-    """The ARN of the key, alias or IAM resource that it changes."""
+    """The ARN of the key, alias or IAM resource that the revocation changes."""
     make: Callable[[Transition], object]
     accounts: tuple[str, ...] = ()
-    """The accounts that it concerns besides the owner of `resource`, for the audit trail."""
+    """The accounts that the revocation concerns besides the owner of `resource`, for the audit trail."""
 
 
 def find_holder(state: StateReader, account: AccountId, noun: str, reference: str) -> Holder | None:
@@ -82,7 +82,7 @@ def find_holder(state: StateReader, account: AccountId, noun: str, reference: st
 
 @dataclass(frozen=True, slots=True)
 class IamReplay:
-    """Finds the change for one revocation."""
+    """Finds the state change that repeats one IAM revocation in a restored region."""
 
     state: StateReader
     region: RegionRecord
@@ -142,7 +142,10 @@ class IamReplay:
         return self._without_group(is_member=False)
 
     def _without_group(self, *, is_member: bool) -> Change | None:
-        """Leaves the user outside the group but with its Deny statements, if `is_member` describes it now."""
+        """Returns the change that leaves the user outside the group, with inline copies of the group's Deny statements.
+
+        Returns None unless the user's present membership equals `is_member`.
+        """
         user, group = self._holder, find_holder(self.state, self._account, "group", self.body.name)
         if not isinstance(user, UserRecord) or group is None or (group.unique_id in user.groups) is not is_member:
             return None
@@ -153,7 +156,10 @@ class IamReplay:
     # Managed policies.
 
     def delete_policy(self) -> Change | None:
-        """Deletes a policy unless it is in use, as it is if a detachment was ignored or a boundary wasn't removed."""
+        """Returns the change that deletes a managed policy, unless the policy is in use.
+
+        It may be in use if a detachment was ignored, or a boundary wasn't removed.
+        """
         policy = self.policy
         counts = load_attachment_counts(self.state, self._account, self.body.target)
         if policy is None or counts.attachments or counts.boundaries:
@@ -161,7 +167,10 @@ class IamReplay:
         return Change(self.body.target, lambda transition: drop_policy(transition, policy))
 
     def delete_policy_version(self) -> Change | None:
-        """Deletes a version unless it is the backup's default, which the replay narrows instead."""
+        """Returns the change that deletes a version of a managed policy.
+
+        The backup's default version is never deleted: the replay restricts its statements instead.
+        """
         policy = self.policy
         if policy is None:
             return None
@@ -171,7 +180,10 @@ class IamReplay:
         return Change(self.body.target, lambda transition: drop_version(transition, policy, version))
 
     def set_boundary(self) -> Change | None:
-        """Sets the last boundary. A policy that the backup lacks is created, but attached to nobody."""
+        """Returns the change that gives a user or role its latest permissions boundary.
+
+        If the backup lacks that policy, it is created, but attached to nobody.
+        """
         holder, arn, document = self._holder, self.body.name, self.body.value
         if holder is None or isinstance(holder, GroupRecord):
             return None

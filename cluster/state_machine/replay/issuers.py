@@ -1,4 +1,4 @@
-"""Finds the changes that repeat, after a restore, the removal of an issuer's keys or audiences, or of a provider's.
+"""Repeats, after a restore, the removal of signing keys or audiences from OIDC issuers and accounts' providers.
 
 Each function returns the change for `revocations.py` to make, or None if the state already allows no more.
 """
@@ -29,7 +29,7 @@ Make = Callable[[Transition], object]
 
 
 def narrow_issuer(state: StateReader, body: ReplayRevocation) -> Make | None:
-    """Restricts an issuer to a later registration's keys and audiences.
+    """Restricts a restored OIDC issuer to the keys and audiences with which it was registered after the backup.
 
     Discovery stays on only if that registration has the same settings. Otherwise no key is known to be still valid.
     """

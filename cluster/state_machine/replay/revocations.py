@@ -81,8 +81,7 @@ from keycluster.cluster.wire.errors import (
 DELETION_DAYS_MIN: Final = 7
 """The minimum waiting period of a key deletion that is repeated after a restore, even if its date has passed."""
 SAME_DATE_NS: Final = 60 * SECOND
-"""A deletion date computed from an audit record may be this much later than the stored one, and still count as equal.
-"""
+"""The tolerance within which a deletion date from an audit record counts as equal to an earlier, stored one."""
 POLICY_KINDS: Final = {
     Revocation.NARROW_KEY_POLICY: PolicyKind.KEY,
     Revocation.NARROW_USER_POLICY: PolicyKind.IDENTITY,
@@ -98,7 +97,7 @@ class StoredPolicy(NamedTuple):
 
     resource: str
     text: str
-    """Empty if the user or role has no policy of this name."""
+    """The policy's JSON document. Empty if the user or role has no policy of this name."""
     unique_ids: tuple[tuple[str, str], ...] = ()
 
 
@@ -136,7 +135,7 @@ def current_unique_id(state: StateReader, named: NamedIdentity) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class _Replay:
-    """Finds the change for one revocation."""
+    """Finds the state change that repeats one revocation in a restored region."""
 
     state: StateReader
     region: RegionRecord
@@ -271,7 +270,10 @@ class _Replay:
         return Change(alias_arn(self.region, account, name), move)
 
     def set_organisation(self) -> Change | None:
-        """Restores an account's latest membership. As with a tag, joining can revoke access too, through a Deny."""
+        """Restores an account's latest membership in an organisation.
+
+        Joining one is repeated too, because it can revoke access through a Deny.
+        """
         account, path, wanted = AccountId(self.body.target), self.body.name, self.body.value
         present = load_membership(self.state, account)
         if wanted is None:
@@ -326,7 +328,7 @@ class _Replay:
         return None if owner is None else Change(stored.resource, partial(_put_identity, owner))
 
     def _binds_others(self, stored: StoredPolicy) -> bool:
-        """Whether storing the same text again would make it apply to a user or role that it doesn't apply to now."""
+        """Whether storing the same policy again would make it apply to a user or role that it doesn't apply to now."""
         if not self.body.rebinds:
             return False
         bound = dict(stored.unique_ids)
@@ -433,7 +435,10 @@ class _Replay:
         return Change(None, lambda transition: put_link(transition.state, narrowed), (self.body.name,))
 
     def drop_replica(self) -> Change | None:
-        """Drops the region even if the key doesn't list it: a linked region may report it as a member later."""
+        """Removes a region from a multi-Region key.
+
+        It does so even if the key doesn't list that region, because a linked region may report it as a member later.
+        """
         key, region = self._key, self.body.name
         if key is None or key.multi_region is None:
             return None

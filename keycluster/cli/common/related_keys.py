@@ -24,7 +24,7 @@ class Preview:
     """The expected effects of a command."""
 
     effects: dict[str, str] = field(default_factory=dict)
-    """By key id."""
+    """The effect on each key, by key id."""
     warnings: list[str] = field(default_factory=list)
     failures: dict[str, str] = field(default_factory=dict)
     """The error for each key that couldn't be examined."""

@@ -58,7 +58,10 @@ AddOfficerCommand = Callable[..., argparse.ArgumentParser]
 def add_to(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
-    """`officers` adds a command that takes the tenant directory. `later` imports a command when it runs."""
+    """Adds the commands `enable-applications`, `user` and `key` to `keycluster hsm`.
+
+    `officers` adds a command that takes the tenant directory. `later` imports a command when it runs.
+    """
     officers(
         group,
         "enable-applications",

@@ -163,7 +163,10 @@ def _mechanisms(options: argparse.Namespace, key_type: KeyType) -> list[int]:
 
 
 def _check_unique(client: HsmClient, attributes: Attributes) -> None:
-    """PKCS #11 allows duplicates, but programs that look a key up by label or id would then pick either."""
+    """Raises CommandFailed if one of the user's keys has this label or id, or if that can't be ruled out.
+
+    PKCS #11 allows duplicates, but programs that look a key up by label or id would then pick either.
+    """
     listing = client.listing()
     own = [each for each in listing.objects if each.owner == client.credentials.user]  # A shared key yields its names.
     for each in own:
@@ -248,7 +251,7 @@ def _find(listing: Objects, wanted: str, *, or_certificate: bool = False) -> Obj
 
 
 def _require_complete(listing: Objects, sought: str) -> None:
-    """Raises CommandFailed unless the list proves that an object which it lacks doesn't exist (rule H5)."""
+    """Raises CommandFailed if the list of objects is incomplete, so that the one sought may exist (rule H5)."""
     if not listing.is_complete:
         raise CommandFailed(f"{sought} wasn't found, but {INCOMPLETE_TEXT}", code=HsmCode.NOT_READY)
 
@@ -319,13 +322,19 @@ def key_details(options: argparse.Namespace) -> str:
 
 
 def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
-    """Returns the name of an object that may be gone from the list because its revocation is being repeated."""
+    """Returns `wanted` as an object's name if it has that form and matches no listed object, or else None.
+
+    This lets a user repeat the revocation of an object that is already gone from the list.
+    """
     is_listed = any(wanted.lower() == each.name.hex() or wanted == each.attributes.label for each in objects)
     return bytes.fromhex(wanted) if not is_listed and re.fullmatch("[0-9a-fA-F]{32}", wanted) else None
 
 
 def _revoke(revoke: Callable[[bytes], Spread], names: Sequence[bytes], command: str) -> list[NodeId]:
-    """Returns the members that lack any of the revocations. `command` repeats one, with `{}` for the object's name."""
+    """Calls `revoke` for each object, and returns the members that lack any of the revocations.
+
+    `command` is the command that repeats one, with `{}` for the object's name.
+    """
     missing, pending = set[NodeId](), dict[bytes, HsmRefusal]()
     for name in names:
         try:

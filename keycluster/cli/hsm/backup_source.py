@@ -27,7 +27,10 @@ from keycluster.node.system.environment import real_environment
 
 
 class BackupSource:
-    """One backup, or each member's newest in a store. All methods raise CommandFailed."""
+    """The backup to restore or verify: one file, or each member's newest in a store.
+
+    All methods raise CommandFailed.
+    """
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options, self._environment = options, real_environment()

@@ -82,7 +82,7 @@ REPLACED_TEXT: Final = (
 
 
 def check_shares_place(options: argparse.Namespace, output: Output) -> None:
-    """Raises CommandFailed unless new shares can be handed out."""
+    """Raises CommandFailed unless a new recovery key's shares can be written or shown as the options say."""
     if not can_hand_out(options, json=output.json):
         raise CommandFailed(
             "the shares can't be shown, because standard output is not a terminal or --json is given",
@@ -93,7 +93,10 @@ def check_shares_place(options: argparse.Namespace, output: Output) -> None:
 
 
 def new_key(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 if a member hasn't acknowledged the new recovery key."""
+    """Creates the cluster's recovery key, and hands out its shares.
+
+    Returns exit status 1 if a member hasn't acknowledged the new key.
+    """
     check_shares_place(options, output)
     (threshold, count), journal = options.shares, _journal(options.tenant)
 
@@ -145,7 +148,10 @@ def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tupl
 
 
 def confirm_backup_file(session: OfficerSession, backup: BackupFile) -> None:
-    """Call it once the file is on disk. It only warns if it fails, because the backup is good."""
+    """Tells the cluster that a backup file was written, so that its keys count as backed up.
+
+    Call it once the file is on disk. It only warns if it fails, because the backup is good.
+    """
     for node, why in session.run(lambda officer, _known, _environment: confirm_backup(officer, backup.header)).items():
         warn(f"{node} couldn't record the backup, so its keys don't count as backed up: {why}")
 
@@ -159,7 +165,10 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 
 
 def create(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 if the backup was written while a member didn't respond, or had set updates aside."""
+    """Writes a backup of the HSM cluster to a file.
+
+    Returns exit status 1 if the backup was written while a member didn't respond, or had set updates aside.
+    """
     with new_backup_file(options.out) as file:
         session = OfficerSession(options)
         backup, fetched = write_backup_file(session, file, options.out)
@@ -175,7 +184,7 @@ def create(options: argparse.Namespace, output: Output) -> int:
 
 
 def enable(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 unless every member has stored a backup and read it back."""
+    """Turns automatic backups on. Returns exit status 1 unless every member has stored a backup and read it back."""
     try:
         parse_store(options.place)
     except ConfigError as error:
@@ -233,7 +242,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     header = file.header
 
     async def check_tenant() -> tuple[Tenant | None, str]:
-        """Returns the directory's tenant, if there is one, and the directory's passphrase."""
+        """Checks that the tenant directory fits the backup. Returns its tenant, if any, and its passphrase."""
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):
             if not options.new_tenant:

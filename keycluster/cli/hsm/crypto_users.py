@@ -61,7 +61,7 @@ LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their 
 
 
 def enable(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 if a member still lacks the masking keys."""
+    """Enables application keys in the cluster. Returns exit status 1 if a member still lacks their masking keys."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         lists = await _user_lists(officer)

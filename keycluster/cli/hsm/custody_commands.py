@@ -51,7 +51,10 @@ SET_DESCRIPTION: Final = (
 def add_to(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> argparse.ArgumentParser:
-    """Returns the parser of `restore`, which still needs the options of a new member."""
+    """Adds the commands `backup`, `restore`, `rotate` and `quorum` to `keycluster hsm`.
+
+    Returns the parser of `restore`, which still needs the options of a new member.
+    """
     backup = group.add_parser("backup", help="back up the cluster's keys", description=BACKUP_DESCRIPTION)
     _add_backup(backup.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
     run = later("backups", "restore")

@@ -10,7 +10,7 @@ from keycluster.node.hsm.state.expiries import REFUSED
 from keycluster.node.system.environment import real_environment
 
 WARNING_S: Final = 30 * 86_400
-"""The same as in the alert KeyclusterHsmCertificateExpires."""
+"""The time before a certificate's expiry from which to warn, as in the alert KeyclusterHsmCertificateExpires."""
 _WARNINGS: Final = {
     ClientKind.CRYPTO_USER: "a crypto user's credentials file {}: replace and revoke it (`keycluster hsm user list`)",
     ClientKind.KMIP_CLIENT: "a KMIP client's certificate {}: replace and revoke it (`keycluster hsm kmip-cert list`)",

@@ -177,7 +177,7 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
 
 
 def shut_out(options: argparse.Namespace, output: Output) -> int:
-    """Implements `users delete kmip/NAME`. Returns 1 if a member hasn't acknowledged the deletion."""
+    """Blocks a KMIP client, for `hsm service-user delete kmip/NAME`. Returns 1 if a member hasn't acknowledged that."""
     name = options.user
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> tuple[Outcome, bool]:
@@ -318,5 +318,5 @@ def client_details(options: argparse.Namespace) -> str:
 
 
 def _serial_of(text: str) -> str:
-    """Also accepts a serial number as OpenSSL prints it."""
+    """Normalises a certificate's serial number to lower-case hexadecimal. It also accepts OpenSSL's notation."""
     return text.lower().removeprefix("serial=").replace(":", "").lstrip("0")

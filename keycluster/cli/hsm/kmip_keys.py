@@ -28,7 +28,7 @@ from keycluster.node.hsm.kmip.ttlv import Item, Kind, date, enumeration, integer
 
 NAME_CHARS_MAX: Final = 255
 PAGE_ITEMS: Final = 4_000
-"""Identifiers in one Locate response. They take 48 bytes each, and a message may have 256 KiB."""
+"""The number of identifiers in one Locate response. They take 48 bytes each, and a message may have 256 KiB."""
 LISTED: Final = (Name.NAME, Name.OBJECT_TYPE, Name.STATE, Name.ALGORITHM, Name.LENGTH, Name.INITIAL_DATE)
 _ALGORITHMS: Final = {each.value: each.name.replace("_", "-") for each in (*Algorithm, *KeyPairAlgorithm)}
 _TYPES: Final = {each.value: each.name.lower().replace("_", "-") for each in ObjectType}

@@ -21,7 +21,7 @@ from keycluster.node.hsm_link import HsmLink, LinkLost
 
 
 def show_log(options: argparse.Namespace, output: Output) -> int:
-    """Prints each entry. Returns 1 if the log was modified."""
+    """Prints and verifies a member's audit log. Returns exit status 1 if the log was modified."""
     if options.data is not None:
         if not (options.data / LOG_FOLDER).is_dir():
             raise CommandFailed(f"{options.data} holds no HSM node's log")

@@ -22,7 +22,10 @@ _HEAD: Final = "# A Keycluster HSM node. All settings: docs/reference/configurat
 
 
 def generate_files(options: argparse.Namespace, output: Output) -> None:
-    """Writes the files if the options describe a member. Idempotent. Raises CommandFailed or OSError."""
+    """Writes a new member's configuration, seal and environment files, if the options describe one.
+
+    Idempotent. Raises CommandFailed or OSError.
+    """
     if all(getattr(options, name, None) is None for name in (*REQUIRED, *OPTIONAL)):
         return
     if missing := [f"--{name}" for name in REQUIRED if getattr(options, name) is None]:
@@ -70,7 +73,10 @@ def _config_text(options: argparse.Namespace, path: Path, seals: Seals) -> str:
 
 
 def _listener(address: str) -> dict[str, str]:
-    """Listens on all interfaces, because the address may be a gateway's, unless it is a loopback address."""
+    """Returns the settings of a listener that is advertised at `address`.
+
+    Unless that is a loopback address, it listens on all interfaces, because the address may be a gateway's.
+    """
     host, port = split_address(address)
     if host not in ("localhost", "::1") and not host.startswith("127."):
         host = "::" if ":" in host else "0.0.0.0"  # noqa: S104

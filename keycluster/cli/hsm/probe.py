@@ -19,7 +19,10 @@ from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets,
 
 
 def probe_module(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 0 only if every required feature was tested and works. Raises CommandFailed."""
+    """Tests a PKCS #11 module for the features that an HSM node needs, and prints the results.
+
+    Returns exit status 0 only if every required feature was tested and works. Raises CommandFailed.
+    """
     if (options.user_pin_file and not options.label) or (options.so_pin_file and not options.user_pin_file):
         raise CommandFailed("--so-pin-file needs --user-pin-file, which needs --label", status=2)
     if not options.module.is_file():

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 def register(options: argparse.Namespace, output: Output) -> None:
-    """Fetches the member list, then calls the region. Each step runs its own event loop."""
+    """Registers the HSM cluster with a region.
+
+    It fetches the member list, and then calls the region. Each step runs its own event loop.
+    """
 
     async def learn(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[Officer, Environment]:
         for node, why in (await officer.learn_members()).items():

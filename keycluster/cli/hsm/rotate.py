@@ -61,7 +61,11 @@ UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds ou
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 while a member lacks a part of the rotation, or has set updates aside."""
+    """Replaces the cluster's CA, masking keys and recovery key, or resumes doing so.
+
+    Returns exit status 1 while a member lacks a part of the rotation, or has withdrawn updates that await the officer's
+    decision.
+    """
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
     if both := sorted({*options.keep_keys} & {*options.discard_keys}):
@@ -136,7 +140,7 @@ def _write_survivors_tenant(options: argparse.Namespace, output: Output) -> int:
 
 
 def _check_resumable(options: argparse.Namespace, session: OfficerSession) -> None:
-    """Refuses the options that ask for more than the last rotation has done, because they would have no effect."""
+    """Rejects options that would have no effect, because the command only resumes an earlier rotation."""
 
     async def read_removed(officer: Officer, _known: KnownCluster, _environment: Environment) -> set[NodeId]:
         await officer.learn_members()
@@ -196,13 +200,13 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
 
 def _confirm(plan: RotationPlan, renewal_days: int, options: argparse.Namespace, output: Output) -> None:
     """Shows who keeps access, and raises CommandFailed unless the officer confirms exactly that."""
-    if options.confirm == plan.code:
+    if options.confirm == plan.confirmation_code:
         return
     if output.json:
         output.result(_plan_json(plan), lines=[])
     for line in _plan_lines(plan, renewal_days):
         _say(output, line)
-    again = f"if this is right, run the command with --confirm {plan.code}"
+    again = f"if this is right, run the command with --confirm {plan.confirmation_code}"
     if options.confirm is not None:
         raise CommandFailed("--confirm doesn't match the members and clients above: nothing was rotated", hint=again)
     if output.json or sys.stdin is None or not os.isatty(0):
@@ -218,7 +222,7 @@ def _plan_json(plan: RotationPlan) -> dict[str, object]:
         return [{"Node": m.node, "Az": m.az, "Address": m.address, "Key": fingerprint(m.identity_key)} for m in listed]
 
     return {
-        "Confirm": plan.code,
+        "Confirm": plan.confirmation_code,
         "Present": members(plan.present),
         "Absent": members(plan.absent),
         "Removed": members(plan.removed),

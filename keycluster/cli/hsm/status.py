@@ -23,7 +23,9 @@ SKEW_S_MAX: Final = 30
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member isn't serving, two that respond aren't connected, or a removed one still has its keys.
+    """Prints the status of each member of the HSM cluster.
+
+    Returns 1 if a member isn't serving, two that respond aren't connected, or a removed one still has its keys.
 
     Also returns 1 while a rotation is unfinished.
     """
@@ -110,7 +112,7 @@ def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
 
 
 def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:
-    """Members before link version 3 send no counts."""
+    """Prints a table of each member's number of objects, by kind. Members before link version 3 send no counts."""
     counts = {node: each.counts for node, each in statuses.items() if each.counts}
     kinds = dict.fromkeys(kind for each in counts.values() for kind in each)
     rows = [

@@ -35,7 +35,7 @@ class Step(NamedTuple):
 
     @property
     def slot(self) -> tuple[str, ...]:
-        """The part of the state that the step sets. A later step in the same slot supersedes it."""
+        """Identifies the part of the state that the step sets. A later step for the same part supersedes this one."""
         name = "" if self.kind in (Revocation.NARROW_ISSUER, Revocation.SET_ORGANISATION) else self.name
         target = self.target
         if self.kind in NOUNS or target.startswith(("user/", "role/", "group/")):  # Their names ignore case.
@@ -67,7 +67,7 @@ def _no_steps(_record: WriteRecord) -> Iterable[Step]:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """The classification of one operation."""
+    """Says how the replay after a restore treats the audit records of one API operation."""
 
     effect: Effect
     steps: Steps = _no_steps
@@ -294,7 +294,10 @@ def _untag_iam(noun: str) -> Steps:
 
 
 def _update_user(record: WriteRecord) -> Iterable[Step]:
-    """Returns a step for the new name and one for the new path, because later writes may supersede only one."""
+    """Returns the replay's steps for UpdateUser: one for a new name, and one for a new path.
+
+    They are separate because a later write may supersede only one.
+    """
     asked, target = record.parameters, f"user/{BY_ID}{_text(record.response, 'userId')}"
     step = Step(Revocation.RENAME_USER, target, account=_account(record))
     renamed = [step._replace(name=_text(asked, "newUserName"))] if "newUserName" in asked else []
@@ -394,14 +397,17 @@ def _update_link(record: WriteRecord) -> Iterable[Step]:
 
 
 def _drop_replica(record: WriteRecord) -> Iterable[Step]:
-    """A record of drops that a linked region has reported can name several regions."""
+    """Returns a step for each region that the audited write removed from a multi-Region key.
+
+    There can be several, if a linked region reported the removals.
+    """
     regions = _text(record.parameters, "replicaRegion").split(",")
     drop_ids = dict(zip(regions, str(record.response.get("dropId", "")).split(","), strict=False))
     return [Step(Revocation.DROP_REPLICA, _key(record), region, drop_ids.get(region) or None) for region in regions]
 
 
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:
-    """Returns a step that supersedes an earlier drop of the region."""
+    """Returns a step for adding a region to a multi-Region key, which supersedes an earlier removal of that region."""
     try:
         return [step._replace(is_undo=True) for step in _drop_replica(record)]
     except Incomplete:

@@ -18,7 +18,7 @@ from keycluster.node.audit_tools.replay.plan import Status, Task, Write
 from keycluster.node.audit_tools.replay.recreated_keys import RECREATION
 
 WRITES_NAMED_MAX: Final = 3
-"""The revocations, and the grants, that are given as the reason for one lockout."""
+"""The maximum number of revocations, and of grants, that are listed as the reasons for one lockout."""
 
 _HOLDERS: Final = ("user", "role", "group")
 _LABELS: Final = {
@@ -72,7 +72,10 @@ class Lockout:
 
 
 class _Way(Enum):
-    """The means by which a write gives or takes access. `ANY_…` only index revocations, by account."""
+    """The means by which a write gives or takes access: a permission, a key's policy or grant, trust, or a login.
+
+    The `ANY_…` values only serve to look up an account's revocations.
+    """
 
     PERMISSION = auto()
     KEY = auto()
@@ -97,7 +100,10 @@ class _Revocation(NamedTuple):
 
 
 def find_lockouts(writes: Sequence[Write], *, restore_time: datetime) -> list[Lockout]:
-    """Returns the certain lockouts, then the possible ones. The writes' tasks must have had their dry run."""
+    """Returns the principals that the replay certainly locks out, and then those that it may.
+
+    The writes' tasks must have had their dry run.
+    """
     history = _History()
     for write in writes:
         history.add(write, is_in_effect=write.is_in_backup or write.first.is_from(restore_time))
@@ -135,13 +141,16 @@ class _History:
                 of_sets[way, grant.party.account].append(grant)
         for (way, target), revocations in self._revocations.items():
             if way is _Way.PERMISSION and isinstance(target, Party) and not target.is_deleted:
-                for wide in _sets_with(target):
+                for wide in _sets_containing(target):
                     for grant in of_sets[wide, target.account][:WRITES_NAMED_MAX]:
                         _note(found, target, revocations[0]._replace(is_certain=False), grant)
         return found.values()
 
     def _causes(self, grant: _Grant) -> Iterator[tuple[Party, _Revocation]]:
-        """Yields revocations of access that the grant may have replaced, each with a party that then has neither."""
+        """Yields the revocations whose access this grant may have replaced, each with the principal that is locked out.
+
+        That principal has neither access after a replay, which repeats revocations but not grants.
+        """
         party, way = grant.party, grant.way
         for own in self._first(_Way.LOGIN if way is _Way.LOGIN else _Way.PERMISSION, party):
             yield party, own._replace(is_certain=own.is_certain and way is not _Way.TRUST)
@@ -151,7 +160,7 @@ class _History:
         if way is _Way.TRUST and grant.resource is not None:
             yield from ((grant.resource, one) for one in others)
         if party.kind in (*_HOLDERS, "policy"):
-            for wide in (*_sets_with(party), *([] if way is _Way.KEY else [_Way.ANY_KEY])):
+            for wide in (*_sets_containing(party), *([] if way is _Way.KEY else [_Way.ANY_KEY])):
                 others += self._first(wide, party.account)
         yield from ((party, one._replace(is_certain=False)) for one in others)
 
@@ -256,7 +265,10 @@ class _History:
         return self._parties.setdefault(known, Party(kind, account, name))
 
     def _subject(self, write: Write) -> Party | None:
-        """Returns the user, role or group that the write names. That of a membership is the user."""
+        """Returns the user, role or group that the write names.
+
+        If it changes a group's membership, that is the user.
+        """
         record = write.record
         for kind in _HOLDERS:
             if name := _text(record.parameters, f"{kind}Name") or _text(
@@ -273,7 +285,10 @@ class _History:
         return self._party("other", "", "any principal" if text == "*" else text)
 
     def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:
-        """Treats a user or role that replaces a deleted one as the same party, which has lost its means to log in."""
+        """Notes that the write created a key, user, role or group.
+
+        A user or role that replaces a deleted one counts as the same principal, which has lost its means to log in.
+        """
         event, subject = write.record.event, self._subject(write)
         if event.operation == "CreateKey" and not is_in_effect and write.rule is not RECREATION:
             self._party("key", "", event.key.rpartition("/")[2]).is_new = True
@@ -294,8 +309,8 @@ class _History:
             self._parties[subject.kind, subject.account, name.lower()], subject.name = subject, name
 
 
-def _sets_with(party: Party) -> tuple[_Way, ...]:
-    """The kinds of sets that the party may belong to, or overlap with."""
+def _sets_containing(party: Party) -> tuple[_Way, ...]:
+    """Returns the account-wide sets, such as all users, through which a revocation may affect this principal."""
     return (_Way.ANY_PRINCIPAL,) if party.kind == "role" else (_Way.ANY_PRINCIPAL, _Way.ANY_USER)
 
 

@@ -22,15 +22,18 @@ class _History:
     """The writes on one key's material so far."""
 
     has_unnamed: bool = False
-    """Whether a trusted record didn't name its material, so that the key had only one at the time."""
+    """Whether a trusted audit record named no material, which shows that the key had only one at the time."""
     added: set[str] = field(default_factory=set)
-    """The materials that were imported as new after that record."""
+    """The materials that were imported as new after an audit record that named no material (`has_unnamed`)."""
     is_rotated: bool = False
     pending: str = ""
 
 
 def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
-    """Returns the entries, in which steps on the same material have the same name. They must be in time order."""
+    """Returns the audited writes, changed so that all steps on one imported material use the same id for it.
+
+    The entries must be in time order.
+    """
     histories: defaultdict[str, _History] = defaultdict(_History)
     marked = [entry._replace(steps=_follow(entry, histories)) for entry in entries]
 
@@ -43,7 +46,10 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Adds a trusted write to its key's history. Returns the write's steps, with `ROTATED_TO` where it applies."""
+    """Adds a trusted write to the history of its key's materials, and returns the write's steps.
+
+    A step gets the mark `ROTATED_TO` if it deletes material that the key was rotated to.
+    """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:
         history = histories[str(record.parameters.get("keyId") or record.event.key).rpartition("/")[2]]

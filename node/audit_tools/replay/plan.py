@@ -26,8 +26,11 @@ from keycluster.node.audit_tools.replay.renames import DELETIONS, WITH_PRINCIPAL
 from keycluster.node.audit_tools.replay.writes import OWN_ERA, Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
-"""Writes this long before the backup are read too, because a record from region version 2 has the time of one node's
-response. Replaying a write that is already in the backup changes nothing."""
+"""The time before the backup from which audit records are read too.
+
+A record from region version 2 has the time of one node's response, which is inexact. Replaying a write that is already
+in the backup changes nothing.
+"""
 SAME_TIME: Final = timedelta(milliseconds=1)
 
 _EXCLUSIVE: Final = (
@@ -57,9 +60,9 @@ class Status(StrEnum):
 
     FAILED = "failed"
     INCOMPLETE = "incomplete"
-    """The record lacks the data to replay it."""
+    """The write's audit record lacks the data to replay it."""
     UNSIGNED = "unsigned"
-    """Replaying it would change the region, but no digest proves its record."""
+    """Replaying the write would change the region, but no signed digest of the audit trail covers its record."""
     TO_REPLAY = "to replay"
     REPLAYED = "replayed"
     NOTHING_TO_REVOKE = "nothing to revoke"
@@ -80,8 +83,10 @@ class Task:
     event_id: str
     status: Status
     contradicts: bool = False
-    """Whether this step, which no digest proves, would overwrite the value that a signed step sets. That must be
-    reported even if the backup already has the unproven value."""
+    """Whether this step, from an unsigned audit record, would overwrite a value that a signed record sets.
+
+    That must be reported even if the backup already has the unsigned value.
+    """
     note: str = ""
     is_dependent: bool = False
     """Whether to replay this trusted step even if a dry run finds nothing to revoke, because earlier phases may change
@@ -91,7 +96,10 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether the result depends on users' names, because a Deny on an ARN may lock out an administrator."""
+        """Whether this task's result depends on the renames of users having been replayed first.
+
+        A policy's Deny on an ARN may lock out an administrator.
+        """
         return self.step.kind in WITH_PRINCIPALS
 
     @property
@@ -112,13 +120,13 @@ class Task:
 
 @dataclass(slots=True)
 class Write:
-    """One write, merged from all of its records."""
+    """One write to the region, merged from all of its audit records."""
 
     record: WriteRecord
     rule: Rule
     steps: tuple[Step, ...]
     missing: str
-    """The data that its record lacks, such as the name of a field, or ""."""
+    """The data that the write's audit record lacks for a replay, such as the name of a field, or ""."""
     first: Moment
     last: Moment
     """Time of the write's last record. Later than `first` if the request was retried, possibly executing again."""
@@ -159,7 +167,9 @@ def plan_replay(
     accepts_unsigned: bool = False,
     root_manages: Collection[str] = (),
 ) -> list[Write]:
-    """Returns the writes in time order, with their tasks. `ignored` lists event ids to skip.
+    """Decides which revocations to repeat after a restore.
+
+    Returns the audited writes in time order with their tasks. `ignored` lists event ids to skip.
 
     `root_manages` lists the ids of keys whose account's root is to become an administrator.
 
@@ -209,7 +219,10 @@ def plan_replay(
 
 
 def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
-    """Leaves it to the operator if several copies of the region set a slot differently, in an unknown order."""
+    """Flags writes for the operator if copies of the region set one value differently, in an unknown order.
+
+    Returns whether there are any.
+    """
     if any(write.last.era == OWN_ERA and write.is_signed for write, _ in entries):
         return False
     others = (entry for entry in entries if not entry[0].is_in_backup and entry[0].last.era != OWN_ERA)
@@ -224,7 +237,10 @@ def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
 
 
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
-    """Returns a step for each key of a write, even an ignored one, whose administrator the region may come to lack."""
+    """Returns a step for each key whose policy must be checked for a remaining administrator because of this write.
+
+    That includes writes that the operator has chosen to ignore.
+    """
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
         return [Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2])]
@@ -295,7 +311,7 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
 
 
 def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool) -> None:
-    """Creates a task for each revocation among `entries`: steps that set one part of the state, in time order."""
+    """Creates a replay task for each revocation in `entries`, which all set one part of the state, in time order."""
 
     def is_trusted(write: Write) -> bool:
         return write.is_signed or accepts_unsigned

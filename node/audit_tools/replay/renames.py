@@ -26,7 +26,7 @@ _FOLLOWED: Final = ("user", "role", "group")
 _MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)
 
 _Name = tuple[str, str, str]
-"""An account, one of `_FOLLOWED`, and a name in lower case."""
+"""Identifies a user, role or group by its account, its kind (one of `_FOLLOWED`), and its name in lower case."""
 
 
 class Entry(NamedTuple):
@@ -41,18 +41,18 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True)
 class _Entity:
-    """One user, role or group, under whichever name."""
+    """One user, role or group, tracked across its renames."""
 
     unique_id: str = ""
     is_deleted: bool = False
-    """Whether the replay will delete it."""
+    """Whether the replay will delete this user, role or group."""
 
 
 class Ambiguous(NamedTuple):
-    """Stands for the steps of a revocation whose record doesn't show from whom it revokes."""
+    """Takes the place of a revocation's steps if its audit record could mean several users, roles or groups."""
 
     name: str
-    """The name that could mean several, as in `user/ann`."""
+    """The name that could mean several users, roles or groups, such as `user/ann`."""
 
 
 _Found = list[tuple[Step, dict[_Name, _Entity | None]]]
@@ -70,7 +70,7 @@ class _History:
     def __init__(self) -> None:
         self._current: dict[_Name, _Entity] = {}
         self._holders: dict[_Name, list[_Entity]] = {}
-        """All that have had each name, oldest first."""
+        """The users, roles or groups that have had each name, oldest first."""
         self._renamed: set[_Name] = set()
         """The names that a rename has given up or taken."""
         self._taken: set[_Name] = set()
@@ -136,21 +136,21 @@ class _History:
             self._taken.add(new)
 
     def _holder(self, name: _Name) -> _Entity:
-        """Returns the entity that has the name in the old region."""
+        """Returns the user, role or group that has this name in the original region, before the restore."""
         if name in self._current:
             return self._current[name]
         # Without a trusted record of who took the name, a write must not reach the one that gave it up.
         return _Entity(_NO_ID) if name in self._renamed else self._give(name, _Entity())
 
     def _only_holder(self, name: _Name) -> _Entity | None:
-        """Returns the entity that has the name in the old or the restored region, or None if they may differ."""
+        """Returns the user, role or group with this name, or None if the original and restored regions may differ."""
         if name not in self._renamed:
             return self._holder(name)
         first, *others = self._holders[name]
         return first if all(other is first for other in others) else None
 
     def resolved(self, found: _Found) -> tuple[Step, ...] | Ambiguous:
-        """Returns a write's steps to replay, unless a revocation among them could reach the wrong user or group."""
+        """Returns a write's steps with unique ids in place of names, or `Ambiguous` if one could hit the wrong user."""
         steps = []
         for step, named in found:
             entities = {name: one for name, one in named.items() if one and self._can_name(name, one)}
@@ -161,11 +161,14 @@ class _History:
         return tuple(filter(None, steps))
 
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
-        """False for a user that the replay keeps, if its unique id is unknown and another may get its name."""
+        """Whether a replayed step can refer to this user, role or group without the risk of reaching another.
+
+        It can't for a user that the replay keeps, if its unique id is unknown and another user may get its name.
+        """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
     def _resolved_step(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
-        """Returns the step to replay, or None if it could only reach a later namesake."""
+        """Returns the step with unique ids in place of names, or None if it could only reach a name's later owner."""
         is_creation = step.kind in DELETIONS and step.is_undo  # It protects the new entity from a deletion by name.
         for place, name in enumerate(_names(step)):
             entity, noun = entities[name], name[1]

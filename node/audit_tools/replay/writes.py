@@ -39,7 +39,7 @@ class _Details(Struct, rename="camel", frozen=True):
 _DETAILS = msgspec.json.Decoder(_Details)
 
 OWN_ERA: Final = 2**62
-"""The relative era of the restored region's own writes, which follow all others whatever their dates."""
+"""The value of `Moment.era` for the restored region's own writes, which sorts them last whatever their dates."""
 ERA_ROUNDING_S: Final = 2
 
 
@@ -47,22 +47,31 @@ class Moment(NamedTuple):
     """The time of a write. Sorting gives the probable order; `is_after` is true only if the order is certain."""
 
     era: int
-    """Relative to the backup's era. It rises when cluster time is set back."""
+    """The period of the region's clock in which the write was made, counted from the backup's.
+
+    A new era begins when cluster time is set back, so writes are ordered by era first.
+    """
     time: datetime
     writer: str
-    """Identifies the hash chain that `number` counts in. Empty if `number` doesn't reflect the order of writes."""
+    """Identifies the series of audit records, from one process, in which `number` is this record's position.
+
+    Empty if `number` doesn't reflect the order of writes.
+    """
     number: int
     is_exact: bool
     """Whether `time` comes from the Raft log. Otherwise it is the response's time, to the second."""
     is_foreign: bool = False
-    """Whether the record's era proves that it isn't the restored region's."""
+    """Whether the audit record proves, by its era number, that the restored region didn't make this write."""
     timeline: int = 0
-    """The number of other restores between the backup's era and this one."""
+    """The number of other restores that happened between the backup and this write."""
     is_era_ahead: bool = False
-    """Whether its era claims to have begun after the present restore."""
+    """Whether the write's clock period (era) claims to have begun after the present restore."""
 
     def may_precede(self, earlier: "Moment") -> bool:
-        """Whether its order after a write of a lower era is in doubt: copies of a region may run side by side."""
+        """Whether this write may have happened before `earlier`, although it sorts after it.
+
+        That is possible if they come from copies of the region that ran side by side.
+        """
         return self.timeline != earlier.timeline and (self.time <= earlier.time or self.is_era_ahead)
 
     def is_after(self, other: "Moment") -> bool:
@@ -119,7 +128,7 @@ def read_writes(
 
 
 def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
-    """Gives each record its era and timeline, relative to the backup's."""
+    """Gives each record its clock period (era) and its number of earlier restores, both counted from the backup."""
     eras = {record.event.chain.era for record in records} - {restored_era}
     restores = sorted(era for era in eras if era > backup_era and follows_restore(era))
     has_own_era = restored_era > backup_era

@@ -48,7 +48,10 @@ def check_usage(key_type: KeyType, usage: int) -> None:
 
 
 def check_mechanisms(key_type: KeyType, listed: Sequence[int]) -> None:
-    """Programs list mechanisms that no member has, such as key wrapping. It is enough if one of the list is usable."""
+    """Raises `HsmRefusal` if mechanisms are listed for a key, but none works with its type.
+
+    One is enough, because programs also list mechanisms that no member has, such as key wrapping.
+    """
     if listed and not set(listed) & set(possible_mechanisms(key_type)):
         raise HsmRefusal(HsmCode.INVALID, f"none of the allowed mechanisms works with a key of type {key_type}")
 

@@ -32,13 +32,16 @@ from keycluster.node.hsm.users import PasswordLogins
 
 RESERVED_NAMES: Final = (OFFICER, KMS_USER)
 ERA_S: Final = 1 << 25
-"""About a year. Deleting a user, and creating it again, each move its record's version this far into the future.
+"""The time, about a year, that deleting or recreating a user adds to its record's time-based version.
 
 So a reset at a member that missed the deletion neither replaces the name's next user nor, before link version 4, brings
 the deleted one back.
 """
 ERAS_MAX: Final = 1 << 13
-"""Keeps versions below 2^63. After half as many users of one name, only the time orders its updates."""
+"""The maximum number of times that `ERA_S` is added to a user record's version, which keeps it below 2^63.
+
+After half as many users of one name, only the time orders its updates.
+"""
 
 
 class CryptoUsers(PasswordLogins[CryptoUserFact]):
@@ -59,7 +62,10 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
         clock: Clock,
         connections_max: int,
     ) -> None:
-        """`connections_max` is the listener's limit, of which a quarter stays free for regions and members."""
+        """Sets up the management of crypto users on this member.
+
+        `connections_max` is the listener's limit, of which a quarter stays free for regions and members.
+        """
         super().__init__(sharing, others, entropy=entropy, helpers=helpers, clock=clock)
         self.connections: Counter[str] = Counter()
         """The number of admitted connections, by the name in their certificate."""
@@ -152,7 +158,10 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
 
 
 def _no_user(client: ClientSession, known: CryptoUserFact | None) -> HsmRefusal:
-    """Tells a user that was deleted from one that this member hasn't heard of yet."""
+    """Returns the error for a client whose user doesn't exist.
+
+    It tells a deleted user from one that this member hasn't heard of yet.
+    """
     generations = range(0 if known is None else known.generation, 0, -1)
     if any(client.name == certificate_name(client.user, generation) for generation in generations):
         text = f"these credentials are for a deleted user {client.user!r}"

@@ -88,22 +88,28 @@ from keycluster.node.hsm.token.masking import Purpose
 
 NAME_LABEL: Final = b"keycluster/hsm/application-object/1"
 PROTECTED_NAME_LABEL: Final = b"keycluster/hsm/protected-object/1"
-"""Names undestroyable objects, so that no abandoned attempt can delete one that this member lacks."""
+"""The hash label from which the names of objects with CKA_DESTROYABLE false are derived.
+
+They have their own, so that cleaning up after an abandoned creation can't delete one that this member lacks.
+"""
 TOKEN_CALLS_MAX: Final = 4
 """Concurrent token calls per account. Its other operations wait here, so other accounts don't queue behind them."""
 TOKEN_CALL_COST_MAX: Final = 64
 RSA_COST: Final = 16
 """The cost of an RSA operation relative to any other, which keeps a token call to a few of them."""
 QUEUED_MAX: Final = 4_096
-"""Operations of one account that may be waiting or running."""
+"""The maximum number of one account's operations that may be waiting or running."""
 ROLLBACK_S_MAX: Final = 2.0
 SHARE_VERSION_GAP: Final = 16
-"""Keeps a revocation above the versions that are added concurrently: a confirmation, and one for each lost name."""
+"""The minimum amount by which sharing or unsharing a key raises the version of the share's record.
+
+It keeps a revocation above concurrent updates that add 1: the share's confirmation, and each loss of a label or id.
+"""
 
 
 @dataclass(slots=True)
 class _Queues:
-    """One account's work on this member."""
+    """The queues in which one account's operations wait on this member."""
 
     creations: trio.Lock = field(default_factory=trio.Lock)
     updates: trio.Lock = field(default_factory=trio.Lock)
@@ -194,7 +200,10 @@ class ApplicationKeys:
         return share.is_shared and self._sharing.crypto_account(user) == Account(user, share.generation)
 
     def _is_deleted(self, owner: Account) -> bool:
-        """A key outlives its owner if it was created at a member that had missed the owner's deletion."""
+        """Whether the crypto user that owns a key has been deleted.
+
+        A key outlives its owner if it was created at a member that had missed the owner's deletion.
+        """
         user = stored_user(self._sharing.store, CryptoUserFact, owner.name)
         return user is not None and user.generation + user.is_deleted > owner.generation
 
@@ -313,7 +322,10 @@ class ApplicationKeys:
                 raise
 
     async def _end_attempts(self, account: Account, creation: Creation, attributes: Attributes) -> bytes | None:
-        """Deletes the objects of abandoned attempts. An undestroyable one stays, and is returned if it is this one."""
+        """Deletes the objects that the client's earlier, abandoned attempts at this creation have left.
+
+        One with CKA_DESTROYABLE false stays, and its name is returned if this attempt can use it.
+        """
         stored, kept, deleted = self._objects.by_name, list[bytes](), list[bytes]()
         for attempt in creation.abandoned:
             plain = _object_name(NAME_LABEL, account, attempt.nonce, attempt.member)
@@ -357,7 +369,10 @@ class ApplicationKeys:
             raise HsmRefusal(HsmCode.LIMIT_EXCEEDED, text)
 
     def _require_not_deleted(self, account: Account) -> None:
-        """A user's deletion covers only the objects that are stored by then."""
+        """Raises `HsmRefusal` if the account's crypto user has been deleted.
+
+        That deletion covered only the objects that were stored by then, so no further one may be stored.
+        """
         is_crypto_user = self._sharing.store.get(FactKind.CRYPTO_USER, account.name.encode()) is not None
         if is_crypto_user and self._sharing.crypto_account(account.name) != account:
             raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"the user {account.name!r} was deleted", is_revoked=True)
@@ -391,7 +406,10 @@ class ApplicationKeys:
     # Updates.
 
     async def set_attributes(self, account: Account, name: bytes, attributes: Attributes) -> Spread:
-        """A member enforces only the restrictions that it has, so a new one succeeds only once all members have it."""
+        """Replaces the attributes of an object that the account owns.
+
+        A member enforces only the restrictions that it has, so a new one succeeds only once all members have it.
+        """
         async with self._queues[account].updates:
             self._find(account, name, must_own=True)
             await self._record_names(self._viewers([name]))
@@ -456,7 +474,10 @@ class ApplicationKeys:
         return viewers
 
     async def _record_names(self, recipients: Iterable[Account]) -> None:
-        """Records the names that these users' shares show now. Call it before an update that may free a name."""
+        """Stores the labels and ids under which these users now see the keys that are shared with them.
+
+        Call it before an update that may free a label or id, so that no shared key takes it over.
+        """
         for recipient in sorted(recipients):
             await trio.lowlevel.checkpoint()
             if not names_to_record(self._objects, recipient, self._shared.of(recipient)):
@@ -495,7 +516,11 @@ class ApplicationKeys:
         return self._durable(await self._others.spread(record, *permission.records(self._sharing.store)))
 
     async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
-        """A share that is in effect must not look as if it had failed, so it stays provisional if members are lost."""
+        """Shares a key with `other`, and then confirms the label and id under which that user sees it.
+
+        If members are lost in between, these stay provisional, because a share that is in effect must not look as if it
+        had failed.
+        """
         if not self._objects.by_name[name].is_shared_with(other):
             await self._others.require_current("the key wasn't shared")
         await self._record_names([other])
@@ -520,7 +545,10 @@ class ApplicationKeys:
         return await self._others.spread(record)
 
     async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
-        """Stores a share. One that is in force stays as it is: a new version could revive it with its old names."""
+        """Stores the record that shares a key with `other`.
+
+        A share that is already in force stays as it is: a new version could revive it with its old label and id.
+        """
         has_names, record_name = await self._may_record_names(), name + other.name.encode()
         key = self.visible(account, name)
         if read_extra(key.attributes).is_session_key:
@@ -564,7 +592,10 @@ class ApplicationKeys:
             check_deletion(name, self._objects.by_name[name].attributes)
 
     async def delete_owned(self, account: Account, *, force: bool) -> Spread:
-        """Without `force`, it leaves an object that has become undestroyable since `check_destroyable`."""
+        """Deletes all objects that the account owns.
+
+        Without `force`, it leaves an object that has become undestroyable since `check_destroyable`.
+        """
         await self._record_names(self._viewers(self._objects.owned[account]) - {account})
         owned = ((name, self._objects.by_name[name].attributes) for name in sorted(self._objects.owned[account]))
         return await self._delete_all([name for name, each in owned if force or each is None or is_destroyable(each)])

@@ -11,7 +11,7 @@ from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.state.objects import RESTRICTION_STEP
 
 STAGES: Final = 4
-"""The version of an object's attributes, modulo this number, is their `Stage`."""
+"""The modulus with which the version of an object's attributes encodes a restriction's progress (`Stage`)."""
 
 
 class Stage(IntEnum):
@@ -19,9 +19,9 @@ class Stage(IntEnum):
 
     PROPOSED = 0
     DELIVERED = 1
-    """Every member has received the proposal."""
+    """Every member has received the update that adds the restriction."""
     CONFIRMED = 2
-    """No concurrent update can supersede it. Later updates that add no restriction inherit this stage."""
+    """No concurrent update can undo the restriction. Later updates that add no restriction inherit this stage."""
 
 
 def is_confirmed(version: int) -> bool:
@@ -30,7 +30,11 @@ def is_confirmed(version: int) -> bool:
 
 
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
-    """Returns the version for an update of attributes: the later update wins, unless only the other one steps."""
+    """Returns the record version for an update of an object's attributes.
+
+    Versions follow the time, so the later update wins. But one with `is_stepping`, such as a new restriction, wins over
+    all concurrent ones without it.
+    """
     steps, time = divmod(version, RESTRICTION_STEP)
     time = max(now_ms, time + STAGES)
     return (steps + is_stepping) * RESTRICTION_STEP + time - time % STAGES + stage
@@ -74,7 +78,10 @@ def protections(attributes: Attributes) -> set[tuple[str, int]]:
 
 
 def check_copy(original: ObjectInfo, copy: CopyKey) -> None:
-    """A key is copyable only if its creator said so. Release 0.3.0 showed CKA_COPYABLE false, and didn't store it."""
+    """Raises `HsmRefusal` unless the key may be copied, and the copy allows no more than the original.
+
+    A key is copyable only if its creator said so. Release 0.3.0 showed CKA_COPYABLE false, and didn't store it.
+    """
     if original.key_type is None:
         raise HsmRefusal(HsmCode.INVALID, "this object is not a private or secret key")
     before = read_extra(original.attributes).attributes
@@ -93,7 +100,7 @@ def _check_not_loosened(before: Chosen | None, after: Chosen) -> None:
 
 
 def _with_names(attributes: Attributes, public_key: Chosen | None) -> Chosen:
-    """A public key inherits the label and the id, unless it has its own."""
+    """Returns a public key's attributes, with its private key's label and id unless it has its own."""
     return {CKA.LABEL: attributes.label.encode(), CKA.ID: attributes.id, **(public_key or {})}
 
 

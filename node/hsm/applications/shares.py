@@ -32,24 +32,27 @@ from keycluster.node.hsm.state.objects import Account, ApplicationObjects, owner
 CERTIFICATES_MAX: Final = 8
 """The number of certificates for which a share records a label."""
 HANDLE_BYTES: Final = 7
-"""The PKCS #11 library derives an object's handle from the end of its name."""
+"""The number of bytes at the end of an object's name from which the PKCS #11 library derives its handle."""
 PROVISIONAL: Final = 1 << 62
-"""Added to the `since` of a provisional share."""
+"""The offset that is added to a share's time until its label and id are confirmed, so that it ranks last."""
 
 Selector = tuple[int, bytes]
-"""CKA_LABEL or CKA_ID, with a value as `_selector` normalises it."""
+"""A label or id by which a program selects a key: CKA_LABEL or CKA_ID, and its normalised value."""
 
 
 class SharedObject(NamedTuple):
     key: bytes
     """The name of the shared key: this object, or the one that this certificate belongs to."""
     attributes: Attributes
-    """As the recipient sees them."""
+    """The shared object's attributes, as the recipient sees them."""
     since: int
 
 
 class _Offer(NamedTuple):
-    """An object that comes with a share. Offers sort by precedence."""
+    """A shared key or one of its certificates, before conflicts over labels and ids are resolved.
+
+    Sorts by precedence.
+    """
 
     since: int
     is_certificate: bool
@@ -57,13 +60,13 @@ class _Offer(NamedTuple):
     key: bytes
     content: ObjectFact
     attributes: Attributes
-    """With the labels and the id that the share asks for."""
+    """The object's attributes, with the labels and the id that it gets unless they are taken."""
     has_label: bool = True
-    """False for a certificate that takes its key's label."""
+    """Whether the object has its own label. False for a certificate that takes its key's."""
 
 
 class SharedViews:
-    """Caches each account's `shared_view` until any object changes."""
+    """Caches the list of objects that are shared with each account, until any object changes."""
 
     def __init__(self, objects: ApplicationObjects) -> None:
         self._objects = objects
@@ -95,12 +98,12 @@ def shared_view(objects: ApplicationObjects, recipient: Account, *, without: byt
         key = objects.by_name[offer.key].content
         assert key is not None
         shown_key = view[offer.key].attributes if offer.is_certificate else None
-        view[offer.name] = SharedObject(offer.key, _shown(offer, shown_key, claims, key), offer.since)
+        view[offer.name] = SharedObject(offer.key, _recipients_attributes(offer, shown_key, claims, key), offer.since)
     return view
 
 
 def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes, *, now: int) -> SharedNames:
-    """Returns the provisional names of a new share: those of the key's that select nothing else for the recipient."""
+    """Returns the provisional labels and id of a newly shared key: its own, unless the recipient already uses them."""
     content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
     assert content is not None
     assert attributes is not None
@@ -114,7 +117,7 @@ def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes
 
 
 def provisional_names(objects: ApplicationObjects, recipient: Account, name: bytes) -> SharedNames | None:
-    """Returns None unless the share is in force and provisional."""
+    """Returns a shared key's labels and id if they still await confirmation, or else None."""
     stored = objects.by_name.get(name)
     names = stored.shares[recipient.name].names if stored and stored.is_shared_with(recipient) else None
     return names if names and names.since >= PROVISIONAL else None
@@ -123,7 +126,10 @@ def provisional_names(objects: ApplicationObjects, recipient: Account, name: byt
 def confirmed_names(
     objects: ApplicationObjects, recipient: Account, name: bytes, provisional: SharedNames, *, now: int
 ) -> SharedNames:
-    """Returns the provisional names that are still free. The share ranks below all that are confirmed already."""
+    """Returns a new share's final labels and id: those of its provisional ones that are still free.
+
+    The share ranks below all that are confirmed already.
+    """
     times = (shared.since for shared in shared_view(objects, recipient).values() if shared.since < PROVISIONAL)
     since = max([now, *(time + 1 for time in times)])  # Another member's clock may be ahead.
     return _free_names(objects, recipient, name, provisional, since=since)
@@ -157,7 +163,7 @@ def _free_names(
 def names_to_record(
     objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
 ) -> dict[bytes, SharedNames]:
-    """Returns the names that each shared key shows, unless its share has recorded exactly these.
+    """Returns the labels and id that each shared key now shows, if they differ from those in its share's record.
 
     Record them before an update frees a name. Otherwise a share that had lost that name would get it back.
     """
@@ -174,7 +180,7 @@ def names_to_record(
 
 
 def has_free_handle(objects: ApplicationObjects, recipient: Account, name: bytes) -> bool:
-    """Whether the recipient would see this key if it were shared now."""
+    """Whether the key's PKCS #11 handle differs from those of all the recipient's objects, so that it can be shared."""
     others = (*objects.owned[recipient], *shared_view(objects, recipient))
     return all(other == name or other[-HANDLE_BYTES:] != name[-HANDLE_BYTES:] for other in others)
 
@@ -193,7 +199,10 @@ class _Claims:
                     self._own[selector].append(stored.content.public)
 
     def is_own(self, selector: Selector, key: ObjectFact) -> bool:
-        """The recipient's certificate for the shared key itself doesn't count: it must have that key's id."""
+        """Whether one of the recipient's own objects has this label or id.
+
+        The recipient's certificate for the shared key itself doesn't count: it must have that key's id.
+        """
         return not all(key.public and key.public in each for each in self._own.get(selector, ()))
 
     def reserve_name(self, offer: _Offer) -> None:
@@ -201,13 +210,16 @@ class _Claims:
             self._sharers[selector] = owner_of(offer.content)
 
     def claim(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
-        """Returns whether a shared key, or its certificate, may show this value."""
+        """Reserves a label or id for a shared key or its certificate. Returns False if it is taken."""
         selector = _selector(attribute, value)
         return not self.is_own(selector, key) and self._sharers.setdefault(selector, owner_of(key)) == owner_of(key)
 
 
-def _shown(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: ObjectFact) -> Attributes:
-    """`shown_key` is given for a certificate."""
+def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: ObjectFact) -> Attributes:
+    """Returns a shared object's attributes as the recipient sees them, replacing labels and ids that are taken.
+
+    For a certificate, `shown_key` has its key's attributes.
+    """
     wanted, public_label = offer.attributes, None
     label, id_ = (offer.name.hex(), offer.name) if shown_key is None else (shown_key.label, shown_key.id)
     if offer.has_label and claims.claim(CKA.LABEL, wanted.label.encode(), key):
@@ -221,7 +233,11 @@ def _shown(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: Ob
 
 
 def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
-    """Removes all other names from `extra`, which the library would prefer. A destroyed public key stays visible."""
+    """Returns the attributes with these labels and this id.
+
+    It removes any others from `extra`, because the PKCS #11 library would prefer them. A destroyed public key stays
+    visible.
+    """
     extra = read_extra(stored)
     public_key = _without_names(extra.public_key or {})
     if public_label is not None:
@@ -253,7 +269,10 @@ def _offers(objects: ApplicationObjects, recipient: Account) -> list[_Offer]:
 
 
 def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: list[_Offer]) -> list[_Offer]:
-    """`keys` have one owner, and are sorted by precedence."""
+    """Returns the certificates that come with these shared keys.
+
+    The keys must have one owner, and be sorted by precedence.
+    """
     offers, certificates = [], _certificates(objects, owner_of(keys[0].content))
     by_id: dict[bytes, tuple[_Offer, bool]] = {}
     for key in keys:
@@ -292,7 +311,10 @@ def _selectors(attributes: Attributes) -> set[Selector]:
 
 
 def _selector(attribute: int, value: bytes) -> Selector:
-    """A program in C ends a label at its first NUL, and some strip trailing spaces."""
+    """Normalises a label or id, so that those which a program could confuse are equal.
+
+    A program in C ends a label at its first NUL, and some strip trailing spaces.
+    """
     return attribute, value.partition(b"\0")[0].rstrip(b" ") if attribute == CKA.LABEL else value
 
 

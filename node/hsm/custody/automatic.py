@@ -43,14 +43,17 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
 
 SETTING: Final = BACKUP_RECORDS + b"store"
-"""The name of the `OBJECT` record that holds the last `SetBackupStore`."""
+"""The name of the `OBJECT` record that holds the settings for automatic backups (`SetBackupStore`)."""
 POLL_S: Final = 2.0
 ROUND_S: Final = 20.0
-"""The interval between checks of the store, and the shortest between backups. One can fail within the minute."""
+"""The interval between checks of the backup store, and the shortest between backups.
+
+It leaves time to repeat one failed attempt within a minute.
+"""
 RETRY_S: Final = 5.0
 LATE_S: Final = 60.0
 CHORE_S_MAX: Final = 5.0
-"""The time that a round may spend on each task that isn't the backup itself."""
+"""The time limit for each task that accompanies a periodic backup, apart from writing the backup itself."""
 NOT_YET: Final = "no backup has been stored yet"
 NOT_SHARED: Final = "the directory has no other member's backup, so it may be on this machine: mount a shared one"
 _FAILURES: Final = (ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken, ConfigError, HsmRefusal, TokenError)
@@ -71,7 +74,7 @@ class _WrittenBackup:
     digest: bytes
     contents: BackupContents
     place: int
-    """It has all of this member's records that need a backup, up to this sequence number."""
+    """The sequence number up to which this backup has all of the member's records that need a backup."""
     time_s: int
     written_at: float
     read_at: float = -math.inf
@@ -79,7 +82,7 @@ class _WrittenBackup:
 
 @dataclass(slots=True)
 class _Series:
-    """A member's progress under one setting."""
+    """The progress of a member's automatic backups since their settings were last changed."""
 
     record: Fact | None
     store: ObjectStore | None = None
@@ -87,7 +90,7 @@ class _Series:
     trouble: str = NOT_YET
     warning: str = ""
     verified_s: int = 0
-    """The time in the newest backup that has passed a check."""
+    """The creation time of the newest backup that has passed a check, in seconds since 1970."""
     passed_at: float = -math.inf
     due_at: float = -math.inf
     pruned_at: float = -math.inf
@@ -111,7 +114,7 @@ class AutomaticBackups:
         environment: Environment,
         open_store: OpenStore,
     ) -> None:
-        """`trouble` returns the reason why the member doesn't serve."""
+        """Sets up this member's automatic backups. `trouble` returns the reason why the member doesn't serve."""
         self.snapshots = snapshots
         self._state = state
         self._others = others
@@ -134,7 +137,10 @@ class AutomaticBackups:
         )
 
     def _current(self) -> _Series:
-        """Returns the series for the current setting, and brings the coverage up to date with it."""
+        """Returns the progress of automatic backups, which starts again if their settings have changed.
+
+        If they are failing or overdue, it stops counting their keys as backed up.
+        """
         if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
             self._series = _Series(record)
         series = self._series
@@ -230,7 +236,10 @@ class AutomaticBackups:
         return found is not None and hashlib.sha256(found.content).digest() == last.digest
 
     async def _is_shared(self, store: ObjectStore) -> bool:
-        """Whether another member, even a removed one, has written here. An unmounted directory fails this."""
+        """Whether another member, even a removed one, has written to this backup store.
+
+        An unmounted directory fails this check.
+        """
         me = self._state.me
         own = backup_store.member_directory(me.cluster_id, me.node)
         return any(each != own for each in await store.folders(f"{me.cluster_id}/"))

@@ -35,12 +35,15 @@ from keycluster.node.identity.recovery_key import OpenRecoveryKey
 
 MAGIC: Final = b"KCHSMB\x00"
 VERSION: Final = 2
-"""Version 2 has the layout of version 1, and records that release 0.3.0 can't decode. Other backups keep version 1."""
+"""The newest version of the backup format.
+
+Version 2 has the layout of version 1, and records that release 0.3.0 can't decode. Other backups keep version 1.
+"""
 LABEL: Final = b"keycluster/hsm/backup/1"
 FILE_KEY_BYTES: Final = 32
 LENGTH_BYTES: Final = 4
 CHUNK_BYTES: Final = 128 << 10
-"""A chunk ends with the record that reaches this size, so each fits into one response of the link."""
+"""The size at which a chunk of records is closed, so that each chunk fits into one response of the link."""
 RECORD_OVERHEAD_BYTES: Final = 256
 _MALFORMED: Final = (
     msgspec.MsgspecError, ValueError, RecursionError, RecordRefused, CertificateRefused, InvalidSignature,
@@ -65,7 +68,7 @@ class BackupHeader(Struct, frozen=True, array_like=True):
     ca: bytes
     backup_id: bytes
     created_at: int
-    """Nanoseconds since 1970, by the member's clock."""
+    """The backup's creation time in nanoseconds since 1970, by the member's clock."""
     member: Fact
     """The record of the member that wrote and signed the file."""
     recovery_key: Fact
@@ -97,7 +100,7 @@ class BackupFile:
 
 @dataclass(frozen=True, slots=True)
 class OpenBackup:
-    """A backup that the shares have decrypted. All keys in it are still wrapped."""
+    """A backup that was decrypted with the recovery key's shares. All keys in it are still wrapped."""
 
     file: BackupFile
     secrets: RecoveredSecrets

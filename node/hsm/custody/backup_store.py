@@ -23,7 +23,7 @@ from keycluster.node.hsm.custody.backup_format import BackupHeader
 SUFFIX: Final = ".backup"
 HOUR_S, DAY_S = 3_600, 86_400
 NAMES_MAX: Final = 10_000
-"""The names in one request for a listing."""
+"""The maximum number of object names that one request lists."""
 SEQUENCE_MAX: Final = 2**32 - 1
 _ID: Final = struct.Struct(">HI")
 """The start of an automatic backup's id: the number of rotations, and the sequence number."""
@@ -37,7 +37,7 @@ class ListedBackup(NamedTuple):
 
 
 def parse_store(text: str) -> Path | Bucket:
-    """Raises `ConfigError`."""
+    """Parses the place for automatic backups: an absolute path or `s3://BUCKET[/PREFIX]`. Raises `ConfigError`."""
     if not text.startswith(("/", "s3://")) or not text.isprintable():
         raise ConfigError(f"{text[:100]!r} is neither an absolute path nor s3://BUCKET[/PREFIX]")
     return parse_objects("the place for backups", text, Path("/"))
@@ -48,7 +48,10 @@ def member_directory(cluster_id: str, node: str) -> str:
 
 
 def id_prefix(generation: int, earlier: Sequence[ListedBackup]) -> bytes:
-    """Returns the start of the id of the backup that follows these. Raises `ObjectStoreFailed`."""
+    """Returns the start of the next backup's id, whose sequence number follows `earlier`.
+
+    Raises `ObjectStoreFailed`.
+    """
     if earlier and earlier[-1].sequence >= SEQUENCE_MAX:
         raise ObjectStoreFailed(f"no name can follow {earlier[-1].name}: delete it")
     return _ID.pack(generation, earlier[-1].sequence + 1 if earlier else 1)

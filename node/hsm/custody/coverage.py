@@ -22,7 +22,10 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 RECEIPT: Final = BACKUP_RECORDS + b"receipt-%d"
 DIGEST_BYTES: Final = 12
 RECEIPT_KEYS_MAX: Final = 4_096
-"""The keys in one record. Each record is true by itself, so those of different backups may mix."""
+"""The maximum number of keys in one of the records that list a backup file's keys.
+
+Each record is true by itself, so those of different backups may mix.
+"""
 
 
 class BackupContents(Struct, frozen=True):
@@ -60,11 +63,14 @@ class BackupCoverage:
         return self._uncovered
 
     def keys_without_backup(self) -> int:
-        """A key with several materials counts once."""
+        """Returns the number of keys that no backup is known to have. A key with several materials counts once."""
         return len({(kind, name[:KEY_NAME_BYTES] if kind is FactKind.KEY else name) for kind, name in self.uncovered()})
 
     def needs_backup(self, record: Fact) -> bool:
-        """False for the records of session keys, of unfinished creations and of backups themselves."""
+        """Whether a record calls for a new backup.
+
+        Those of session keys, of unfinished creations and of backups themselves don't.
+        """
         if record.kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES):
             stored = self._state.objects.by_name.get(record.name)
             return bool(stored and stored.attributes and not read_extra(stored.attributes).is_session_key)

@@ -29,7 +29,10 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 
 def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR0912  # A case for each request.
-    """Returns one line without secrets. Raises `RecordRefused` if the request contains a malformed record."""
+    """Describes a request in one line without secrets, for the officers who approve it.
+
+    Raises `RecordRefused` if the request contains a malformed record.
+    """
     match request:
         case ChangeMember(fact):
             text = _member_change(fact, state)

@@ -169,7 +169,10 @@ class QuorumGate:
         return tuple(quorum for quorum in quorums if quorum.threshold)
 
     def _has_no_effect(self, record: Fact) -> bool:
-        """A record that is merely outdated here doesn't qualify: it is forwarded, and a lagging member may store it."""
+        """Whether a member record would change nothing, and so needs no approval.
+
+        A record that is merely outdated here doesn't qualify: it is forwarded, and a lagging member may store it.
+        """
         if record == self._state.store.get(record.kind, record.name):
             return True
         is_own = record.name == self._state.me.node.encode()

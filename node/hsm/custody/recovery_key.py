@@ -40,7 +40,7 @@ LAST_BACKUP: Final = BACKUP_RECORDS + b"last"
 
 @dataclass(frozen=True, slots=True)
 class RecoveredSecrets:
-    """The secrets that the shares decrypt."""
+    """The private keys that the custodians' shares decrypt, and that a restore needs."""
 
     rsa_private_key: rsa.RSAPrivateKey = field(repr=False)
     tenant: Tenant

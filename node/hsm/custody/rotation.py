@@ -153,7 +153,10 @@ class RotationCommands:
 
 
 def check_rotation(request: BeginRotation, state: ReplicatedState) -> CaChain:
-    """Returns the chain with the rotation. Raises `HsmRefusal` or `RecordRefused` unless this member may begin it."""
+    """Validates a request to rotate the CA, and returns the list of CAs with the new one added.
+
+    Raises `HsmRefusal` or `RecordRefused` unless this member may begin the rotation.
+    """
     chain = state.chain.extended([request.rotation], cluster_id=state.me.cluster_id)
     key = request.recovery_key
     if chain is state.chain or (key.kind, key.name) != (FactKind.RECOVERY_KEY, RECORD_NAME):

@@ -27,7 +27,7 @@ class Snapshot:
 
 
 class SnapshotSource:
-    """The part of a member that the officer's backups and the automatic ones share."""
+    """Takes snapshots of a member's records, for both manual and automatic backups."""
 
     def __init__(
         self,
@@ -49,7 +49,10 @@ class SnapshotSource:
         self._entropy = entropy
 
     async def take(self, *, id_prefix: bytes = b"") -> Snapshot:
-        """Raises `HsmRefusal` or `TokenError`."""
+        """Begins a backup of this member's current records and its wrapped masking keys.
+
+        Raises `HsmRefusal` or `TokenError`.
+        """
         store = self._state.store
         record, key = store.get(FactKind.RECOVERY_KEY, RECORD_NAME), stored_recovery_key(store.get)
         if record is None or key is None:

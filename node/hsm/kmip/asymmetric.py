@@ -50,7 +50,7 @@ class Scheme:
     mechanism: Mechanism
     hash: Hash
     salt_bytes: int | None = None
-    """None means the digest's length for signing, and any length for verifying."""
+    """The length of the PSS salt. None means the digest's length for signing, and any length for verifying."""
     label: bytes = b""
 
     @property

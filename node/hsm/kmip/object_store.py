@@ -75,7 +75,10 @@ class ManagedObjectStore:
         await self._shared.create(objects)
 
     async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
-        """Makes an earlier revocation or destruction durable. Returns whether its request had failed here."""
+        """Copies an object's earlier revocation or destruction to enough members to make it durable.
+
+        Returns whether that completes a request which had failed on this member.
+        """
         return await self._shared.confirm(kept.uid, weight)
 
     async def store(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:

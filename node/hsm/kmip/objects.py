@@ -65,7 +65,10 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     """Creation time, in nanoseconds since the epoch so that the objects of one batch are ordered."""
     changed_s: int
     sealed: bytes
-    """An encoded `Sealed`. Empty once it is destroyed."""
+    """The object's encrypted content, or a reference to its key in the tokens (`Sealed`).
+
+    Empty once it is destroyed.
+    """
     attributes: tuple[Attribute, ...]
     version: int = 0
     """Version of the signed record that this was read from, or 0 for a new object."""
@@ -122,13 +125,13 @@ class ManagedObject(Struct, frozen=True, array_like=True):
 
     def values(self, name: str, now_s: int) -> list[Item]:
         """Returns all values of a stored or derived attribute."""
-        if name in _FOLLOWING:
-            return [_FOLLOWING[name](self, now_s)]
+        if name in _DERIVED:
+            return [_DERIVED[name](self, now_s)]
         return [each.value for each in self.attributes if each.name == name]
 
     def described(self, now_s: int, *, minor: int) -> list[AttributeInstance]:
         """Returns all the object's attributes that exist in KMIP 1.`minor`."""
-        following = (AttributeInstance(name, 0, value(self, now_s)) for name, value in _FOLLOWING.items())
+        following = (AttributeInstance(name, 0, value(self, now_s)) for name, value in _DERIVED.items())
         stored = (
             AttributeInstance(each.name, each.index, each.value)
             for each in self.attributes
@@ -137,7 +140,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         return [*following, *stored]
 
 
-_FOLLOWING: Final[Mapping[str, Callable[[ManagedObject, int], Item]]] = {
+_DERIVED: Final[Mapping[str, Callable[[ManagedObject, int], Item]]] = {
     Name.UNIQUE_IDENTIFIER: lambda kept, _: text(Tag.ATTRIBUTE_VALUE, kept.uid),
     Name.OBJECT_TYPE: lambda kept, _: enumeration(Tag.ATTRIBUTE_VALUE, kept.kind),
     Name.STATE: lambda kept, now_s: enumeration(Tag.ATTRIBUTE_VALUE, kept.state(now_s)),

@@ -87,7 +87,10 @@ def load_private_key(item: Item) -> PrivateKey:
 
 
 def _is_consistent(key: rsa.RSAPrivateNumbers) -> bool:
-    """Checks all but the primality of the factors, so that OpenSSL gets only odd moduli and bounded exponents."""
+    """Whether an RSA private key's numbers fit together, so that OpenSSL gets only odd moduli and bounded exponents.
+
+    It doesn't test that the factors are prime.
+    """
     p, q, n, e = key.p, key.q, key.public_numbers.n, key.public_numbers.e
     if not (p > 2 and q > 2 and p * q == n and n % 2 and 2 < e < n and 0 < key.d < n and 0 < key.iqmp < p):
         return False

@@ -28,7 +28,10 @@ class KmipServer:
     """Serves KMIP connections. The listener calls `serve` for each one."""
 
     def __init__(self, operations: KmipOperations, *, activating: frozenset[str] = frozenset()) -> None:
-        """`activating` lists the clients or groups whose new keys start active. vSphere never activates its keys."""
+        """Creates the server.
+
+        `activating` lists the clients or groups whose new keys start active. vSphere never activates its keys.
+        """
         self._operations = operations
         self._activating = activating
 

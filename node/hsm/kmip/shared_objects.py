@@ -48,7 +48,10 @@ class VersionStep(IntEnum):
     CHANGE = 1
     REVOCATION = 1 << 24
     COMPROMISE = 1 << 34
-    """Only for an object's first compromise, so that repetitions don't add up to a destruction."""
+    """The step for marking an object as compromised.
+
+    It applies only the first time, so that repetitions don't add up to a destruction.
+    """
     DESTRUCTION = KMIP_DESTRUCTION_STEP
 
 
@@ -118,7 +121,10 @@ class SharedObjects:
         await self._say(kept.uid, kept.version, _encode(kept), weight)
 
     async def record_end_date(self, uid: str, name: str, until_s: int) -> None:
-        """Keeps concurrent updates from undoing one of `END_DATES`. Raises `HsmRefusal` unless two AZs have that."""
+        """Stores the date at which a key's use ends in a separate record, which no concurrent update can undo.
+
+        Raises `HsmRefusal` unless two AZs have that record.
+        """
         sharing, permission = self._sharing, Permission(FactKind.OBJECT, _name(uid), name)
         lifts = permission.lifts(sharing.store, sharing.sign)
         await sharing.learn([*lifts, *new_restriction(sharing, permission, until_s=until_s)])

@@ -24,7 +24,10 @@ from msgspec import Struct
 
 HEADER_BYTES: Final = 8
 MESSAGE_BYTES_MAX: Final = 256 * 1024
-"""100 times the largest message from MongoDB, MySQL, vSphere or Synology. Each connection may buffer one message."""
+"""The maximum size of a message: 100 times the largest from MongoDB, MySQL, vSphere or Synology.
+
+Each connection may buffer one message.
+"""
 DEPTH_MAX: Final = 16
 """Maximum nesting. The specification's deepest message, a response with a wrapped key, has 9 levels."""
 ITEMS_MAX: Final = 8_192
@@ -88,7 +91,7 @@ class Item(Struct, frozen=True):
     value: Value
 
     def __repr__(self) -> str:
-        """Omits the value, which may be a key."""
+        """Describes the item without its value, which may be a key."""
         return f"Item({self.tag:06X}, {self.kind.name})"
 
 

@@ -1,4 +1,4 @@
-"""Checks that all cryptographic operations share."""
+"""The checks of keys and parameters that all of KMIP's cryptographic operations share."""
 
 from typing import Final
 

@@ -49,7 +49,7 @@ class FetchedBackup:
     missing: Mapping[NodeId, str]
     """The members that didn't respond, each with the reason. Updates that only they have aren't in the backup."""
     set_aside: tuple[NodeId, ...] = ()
-    """The members that have set updates aside. Those aren't in the backup either."""
+    """The members that have withdrawn (set aside) updates after a rotation. Those updates aren't in the backup."""
 
 
 async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, str]]:
@@ -109,7 +109,10 @@ async def confirm_backup(officer: Officer, header: BackupHeader) -> Mapping[Node
 
 
 async def set_backup_store(officer: Officer, request: SetBackupStore) -> tuple[dict[NodeId, HsmStatus | str], bool]:
-    """Changes the setting, and waits for the first backups. Returns the statuses, and whether all members follow it."""
+    """Turns automatic backups on or off, and waits for the first backups.
+
+    Returns the members' statuses, and whether all of them follow the new setting.
+    """
     async with upgraded_link(officer, since=hsm_features.AUTOMATIC_BACKUPS.since) as link:
         await link.ask(request, Spread, deadline=trio.current_time() + PART_S_MAX)
 

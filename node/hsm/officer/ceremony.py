@@ -117,7 +117,9 @@ async def join_cluster(
 
 
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
-    """Raises `OfficerFailed` unless all members have removed those that got an interrupted rotation.
+    """Raises `OfficerFailed` if an interrupted CA rotation may still take effect, and would erase a new member.
+
+    It may until all members have removed those to which it was sent.
 
     The members that took part in it refuse a join themselves, but the others don't know of it.
     """

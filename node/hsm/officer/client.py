@@ -98,7 +98,7 @@ class Officer:
         self.unconfirmed = {member.node: member for member in unconfirmed}
         """The removed members that aren't known to have destroyed their keys. They may still be serving."""
         self.changed: set[NodeId] = set()
-        """The members whose records this client has sent, and not merely learnt of."""
+        """The members whose membership records this client has changed itself, and not merely learnt of."""
         self._environment = environment
         self.use_tenant(tenant)
 
@@ -173,7 +173,10 @@ class Officer:
     async def _run_and_relay(
         self, request: HsmRequest, runner: HsmMember, status: HsmStatus, reached: Sequence[HsmMember]
     ) -> set[NodeId]:
-        """Returns the members that have the request's result."""
+        """Runs the request at one member, and copies its records to those that it couldn't reach.
+
+        Returns the members that have them.
+        """
         async with self.link(runner) as link:
             spread = await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
         # A member that missed a join doesn't list the new member as missing.
@@ -181,7 +184,10 @@ class Officer:
         return told | await self._relay([runner], [member for member in reached if member.node not in told])
 
     async def _relay(self, sources: Sequence[HsmMember], targets: Sequence[HsmMember]) -> set[NodeId]:
-        """Copies access records between members. Returns the targets that have all those of the responding sources."""
+        """Copies the records of users, shares and revocations from the `sources` members to the `targets`.
+
+        Returns the targets that now have all records of the sources that responded.
+        """
         read = (await self.ask_each(read_access_records, sources if targets else ())).received
         if not read:
             return set()
@@ -225,7 +231,9 @@ class Officer:
         untrusted: HsmMember | None = None,
         quorum: Quorum | None = None,
     ) -> None:
-        """Has one command approved that consists of a request to each of several members, if they have a quorum.
+        """Collects and submits the officers' approvals for a command that sends a request to each of several members.
+
+        Does nothing if they have no quorum.
 
         The officers sign once for all members. Members that don't respond are skipped. So is `untrusted`, unless its
         challenge is like another member's, or is for `quorum`. Raises `ApprovalFailed`.
@@ -324,7 +332,7 @@ class Officer:
     # Removal.
 
     async def check_unconfirmed(self) -> Responses[HsmStatus]:
-        """Asks the `unconfirmed` members for their status, and returns the results of those that stay unconfirmed."""
+        """Asks removed members whether they have destroyed their keys. Returns the results of those still in doubt."""
         responses = await self.ask_each(read_status, list(self.unconfirmed.values()))
         for node, status in list(responses.received.items()):
             if knows_own_removal(status) and not status.is_suspended and not status.token_trouble:
@@ -400,7 +408,10 @@ class Officer:
         keeps_keys: bool,
         report: Callable[[str], None],
     ) -> Spread:
-        """Has a suspended member erase its keys. Without `force`, every responding member must have them."""
+        """Has a member that was removed while unreachable (suspended) erase its keys.
+
+        Without `force`, every responding member must have those keys.
+        """
         member = _member_in(record)
         if not force:
             spread = await self._repeat_removal(member, record, silent, distrusts=False)  # It may still be serving.
@@ -427,7 +438,7 @@ class Officer:
         return spread
 
     async def unlisted_member(self, node: NodeId) -> HsmMember | None:
-        """Finds a member that joined unknown to a rotation, and so still obeys the retired CA."""
+        """Finds a member that joined under the retired CA, and that the rotation's list of members lacks."""
         states = await self.ask_each(read_rotation, self.members if self.tenant.rotations else ())
         members = (_member_in(record) for state in states.received.values() for record in state.unlisted)
         return next((member for member in members if member.node == node), None)
@@ -550,7 +561,10 @@ class Officer:
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:
-        """Remembers a removal for as long as an interrupted rotation, which has older member records, can undo it."""
+        """Stops tracking a removed member that has confirmed its removal.
+
+        It stays tracked while an interrupted rotation, which has older member records, can undo the removal.
+        """
         if self.tenant.proposed is None and all(member.node != node for member in self.members):
             self.unconfirmed.pop(node, None)
 

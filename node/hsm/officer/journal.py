@@ -38,25 +38,25 @@ class Event(StrEnum):
     KEY_DELETED = "key-deleted"
     OBJECT_DELETED = "object-deleted"
     USER_OPTION_SET = "user-option-set"
-    """Its subject is `USER/OPTION on` or `USER/OPTION off`."""
+    """A crypto user's option was changed. The entry's subject is `USER/OPTION on` or `USER/OPTION off`."""
     RECOVERY_KEY_SET = "recovery-key-set"
     ROTATED = "rotated"
-    """Its subject is the id of the new CA. A rotation also replaces the recovery key."""
+    """The CA was rotated, which also replaces the recovery key. The entry's subject is the id of the new CA."""
     QUORUM_SET = "quorum-set"
-    """Its subject is the `Quorum` in JSON."""
+    """The quorum of approving officers was changed. The entry's subject is the `Quorum` in JSON."""
 
 
 class JournalEntry(Struct, frozen=True, omit_defaults=True):
     time: int
-    """Seconds since 1970."""
+    """The time of the event, in seconds since 1970."""
     event: Event
     subject: str
     concurrent: int = 0
-    """For a backup, the number of preceding entries that were added while it ran. It may lack those."""
+    """The number of entries that were added while this entry's backup ran. The backup may lack those."""
 
 
 Effect = tuple[Event, Callable[[Any], str]]
-"""A request's event, and the function that returns its subject."""
+"""The journal event for a kind of request, and the function that gets the entry's subject from the request."""
 
 _READS: Final = (
     hsm.ListKeys, hsm_applications.ListCryptoUsers, hsm_applications.ListObjects, hsm_custody.BeginBackup,
@@ -70,7 +70,7 @@ _GRANTS: Final = (
     hsm_officer.WrapMaskingKey,
     hsm_rotation.KeepSuspendedKeys,
 )
-"""Undoing these only takes access away."""
+"""The requests that grant access. They need no journal entry, because undoing them only takes access away."""
 _KNOWN_OTHERWISE: Final = (
     hsm_custody.ConfirmBackup,
     hsm_custody.SetBackupStore,  # A restore turns automatic backups off.
@@ -121,7 +121,7 @@ def quorums_in(entries: Sequence[JournalEntry]) -> list[Quorum]:
 
 
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
-    """Blocking. The caller must lock the tenant directory. Raises `OSError`."""
+    """Appends an entry to the journal. Blocking. The caller must lock the tenant directory. Raises `OSError`."""
     path = tenant / JOURNAL_NAME
     known = disk.read(path) or b""
     disk.replace(path, b"\n".join([*known.splitlines(), msgspec.json.encode(entry), b""]))
@@ -133,7 +133,10 @@ def copy_journal(source: Path, target: Path, *, disk: Disk) -> None:
 
 
 def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
-    """Blocking. Raises `ValueError`, with a message for the officer, if a line is malformed."""
+    """Returns the entries of the tenant directory's journal.
+
+    Blocking. Raises `ValueError`, with a message for the officer, if a line is malformed.
+    """
     path, entries = tenant / JOURNAL_NAME, []
     for number, line in enumerate((disk.read(path) or b"").splitlines(), start=1):
         try:

@@ -36,10 +36,13 @@ class OfficerLink(HsmLink):
         self._cluster_id = cluster_id
         self._hooks = hooks
         self.collects_approvals = True
-        """If false, a request that needs approval raises `HsmRefusal`."""
+        """Whether to collect the officers' approvals for a request that needs them, instead of raising `HsmRefusal`."""
 
     async def ask(self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None) -> M:
-        """Also raises `ApprovalFailed`. The wait for approvals doesn't count against the deadline."""
+        """Sends a request and returns its response, collecting the officers' approvals if the member demands them.
+
+        The wait for approvals doesn't count against the deadline. Raises `HsmRefusal`, `LinkLost` or `ApprovalFailed`.
+        """
         started = trio.current_time()
         try:
             return await self._ask_and_note(request, response_type, deadline)

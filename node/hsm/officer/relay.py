@@ -22,7 +22,10 @@ from keycluster.node.hsm_link import HsmLink
 
 
 async def read_access_records(link: HsmLink) -> list[Fact]:
-    """Raises `LinkLost`, or `HsmRefusal` if the member has a link version before 3."""
+    """Fetches a member's records of users, credentials, shares, revocations and deletions.
+
+    Raises `LinkLost`, or `HsmRefusal` if the member has a link version before 3.
+    """
     records: list[Fact] = []
     place = 0
     while True:

@@ -53,7 +53,7 @@ from keycluster.node.hsm.token.recovery import rewrap_masking_keys
 from keycluster.node.hsm_link import HsmLink, HsmMember
 
 RESTORED_FROM: Final = b"restored-from/"
-"""The prefix of the member's name in the name of the `OBJECT` record that holds the backup's id."""
+"""The prefix, before a member's name, of the name of the record that says which backup the member was restored from."""
 _USER_EVENTS: Final = (Event.USER_RESET, Event.USER_DELETED, Event.CRYPTO_USER_RESET, Event.CRYPTO_USER_DELETED)
 
 
@@ -66,7 +66,10 @@ class RestorePlan:
     tenant: Tenant | None = None
     """The tenant directory's CA, if there is a directory. It is the backup's, or a later one."""
     journal: Sequence[JournalEntry] = ()
-    """All entries, including those before the backup, whose member may have missed them."""
+    """All entries of the officer's journal.
+
+    Those before the backup count too, because its member may have missed them.
+    """
 
     @property
     def current_tenant(self) -> Tenant:
@@ -89,7 +92,10 @@ class RestorePlan:
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
     def quorum(self) -> Quorum:
-        """Returns a quorum that permits no more than the backup's or the journal's last. Raises `OfficerFailed`."""
+        """Returns the restored cluster's quorum, which permits no more than the backup's or the last one set since.
+
+        Raises `OfficerFailed`.
+        """
         stored, later = stored_quorum(MemberRecords(self.backup.records).get), quorums_in(self.later)
         if not self.keeps_quorum:
             return Quorum()

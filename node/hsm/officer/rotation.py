@@ -62,17 +62,23 @@ class RotationPlan:
 
     generation: int
     present: tuple[HsmMember, ...]
-    """The first of them begins the rotation."""
+    """The members that take part in the rotation. The first of them begins it."""
     absent: tuple[HsmMember, ...]
     removed: tuple[HsmMember, ...]
     regions: tuple[RegionSession, ...]
     certificates: tuple[ClientCertificate, ...]
     set_aside: Mapping[NodeId, RotationState] = field(default_factory=dict)
-    """The removed members that have set updates aside. No other member has those keys."""
+    """The members to remove that still hold updates withdrawn after an earlier rotation.
+
+    No other member has those keys.
+    """
 
     @property
-    def code(self) -> str:
-        """A digest with which a script confirms this plan. It doesn't change when a member stops or starts."""
+    def confirmation_code(self) -> str:
+        """The digest of this plan that a script passes to `--confirm`.
+
+        It doesn't change when a member stops or starts.
+        """
         kept = sorted((each.node, each.az, each.address, each.identity_key) for each in (*self.present, *self.absent))
         regions = sorted(region.public_key for region in self.regions)
         certificates = [certificate.der for certificate in self.certificates]
@@ -86,7 +92,7 @@ class RotationProgress:
     waiting: Mapping[NodeId, str]
     """The members that lack a part of the rotation, each with the reason."""
     set_aside: Mapping[NodeId, RotationState]
-    """The members that have set updates aside."""
+    """The members that have withdrawn (set aside) updates made under the old CA, which await the officer's decision."""
     removed: tuple[NodeId, ...]
     """The members that took part, and have been removed since. They may have the new masking keys."""
 
@@ -136,7 +142,7 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
 
 
 def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence[HsmMember]) -> None:
-    """Raises `OfficerFailed` if members that got earlier attempts could still bring their peers to another CA."""
+    """Raises `OfficerFailed` if an earlier, interrupted rotation could still give some members a different new CA."""
     if living := sorted(asked & {member.node for member in officer.members}):
         raise OfficerFailed(
             f"{living[0]} may still accept the interrupted rotation, so it must begin this one, or be removed first: "
@@ -150,7 +156,7 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
-    """Returns those of the responding members that have set updates aside."""
+    """Returns those responding members that withdrew updates after a rotation, and await the officer's decision."""
     states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
     return {node: state for node, state in states.received.items() if state.set_aside}
 
@@ -282,7 +288,10 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
 
 
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
-    """Raises `OfficerFailed` if a member has removed all that have the new CA. Either side may be right."""
+    """Raises `OfficerFailed` if one member says that all members with the new CA have been removed.
+
+    That removal may be the officer's or an attacker's, so the officer must decide.
+    """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:
             if silent:
@@ -380,7 +389,10 @@ def _has_rotated(state: RotationState, tenant: Tenant) -> bool:
 
 
 async def _continue_at(officer: Officer, member: HsmMember, state: RotationState, environment: Environment) -> str:
-    """Returns the reason for a failure, or ""."""
+    """Sends one member its new certificate, and has it generate or pass on the new masking keys.
+
+    Returns the reason for a failure, or "".
+    """
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)
     deadline = trio.current_time() + 3 * TRANSFER_S_MAX * len(officer.members)

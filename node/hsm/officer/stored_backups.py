@@ -29,7 +29,10 @@ class FoundBackup:
 
 
 async def read_stored(store: ObjectStore, name: str) -> FoundBackup:
-    """Raises `BackupInvalid` or `ObjectStoreFailed`."""
+    """Reads a backup from a bucket or directory, and verifies its signatures.
+
+    Raises `BackupInvalid` or `ObjectStoreFailed`.
+    """
     try:
         stored = await store.read(name, bytes_max=BACKUP_BYTES_MAX)
     except ObjectTooLarge:
@@ -68,7 +71,10 @@ async def newest_backups(
 
 
 def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
-    """Leaves out the backups from before a rotation or a new recovery key. Raises `BackupInvalid`."""
+    """Returns those backups that have the same recovery key as the newest.
+
+    Raises `BackupInvalid` if an older one has a later key.
+    """
     newest = found[0].file.header
     for other in found:
         header = other.file.header
@@ -81,7 +87,7 @@ def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
 def merge_backups(
     found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup]
 ) -> tuple[OpenBackup, list[str]]:
-    """Returns the newest backup with the records of all that count, and their names. Raises `BackupInvalid`.
+    """Merges the members' backups into one, and returns it with the names of those used. Raises `BackupInvalid`.
 
     The backups of removed members don't count, nor do those from before a restore, which may have undone a deletion.
     """

@@ -26,7 +26,9 @@ async def compare_suspended(
     keeps_keys: bool,
     report: Callable[[str], None],
 ) -> str:
-    """Reports the keys and updates that the survivors lack. Returns the reason why the member mustn't erase, or "".
+    """Reports the keys and updates that a removed member has and the remaining members lack.
+
+    Returns the reason why it mustn't erase its keys yet, or "".
 
     With `keeps_keys`, the survivors fetch the keys first. Raises `LinkLost`, `HsmRefusal` or `ApprovalFailed`.
     """

@@ -34,7 +34,7 @@ class AdoptionSource:
     """The peer from which a member learns of a rotation that it didn't begin."""
 
     was_missed: bool
-    """Whether the retired CA may have commanded the member after the rotation was complete."""
+    """Whether this member missed the rotation, and so may have accepted commands under the old CA after it."""
     peer_records: Mapping[RecordId, Fact]
     """All records of the peer, unverified."""
 
@@ -48,7 +48,9 @@ def adoption(
     me: NodeId,
     source: AdoptionSource | None,
 ) -> StoreUpdate:
-    """Returns the update that stores a longer chain, with those of `records` that its CA has signed.
+    """Returns the database update that switches this member to the newest CA in `chain`.
+
+    The update stores those of `records` that this CA has signed.
 
     It erases the retired CA's records, but sets aside the changes of membership that the new CA doesn't know, and the
     records of such members. A member that missed the rotation also sets aside all records that its peer lacks.
@@ -110,7 +112,7 @@ def _is_removal(record: Fact | None) -> bool:
 
 
 def is_undone(retired: Fact, current: Fact | None) -> bool:
-    """Whether a retired CA's member record is an admission, removal or new address that the current record lacks."""
+    """Whether a rotation undoes a member's admission, removal or new address, which only the old CA's record has."""
     old = content_of(retired, MemberFact)
     if current is None:
         return not old.is_removed
@@ -121,7 +123,7 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether a record must be set aside, because this member missed the rotation and its peer lacks the record."""
+    """Whether a record must be withdrawn, because this member missed a CA rotation and its peer lacks the record."""
     # Rule H3: the record's age doesn't count. If records from before the rotation's time were kept:
     #   1. The officer, whose clock is two hours fast, rotates while C is cut off.
     #   2. The retired CA deletes a key at C, which by C's clock is before the rotation.
@@ -138,7 +140,7 @@ def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
 
 
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
-    """Raises `RecordRefused` unless the new CA has kept the peer that has sent `records`.
+    """Raises `RecordRefused` unless the peer that sent a rotation's `records` is still a member under the new CA.
 
     A removed member is told of the rotation too. If it could pass that on, it would choose which records survive.
     """
@@ -167,7 +169,7 @@ class AdoptionLock:
 
     @asynccontextmanager
     async def merging(self) -> AsyncIterator[None]:
-        """Holds off an adoption for the block. Any number of merges can run concurrently."""
+        """Delays any switch to a new CA until the block has merged its records. Any number can run concurrently."""
         async with self._exclusive:
             self._merges += 1
         try:
@@ -179,7 +181,7 @@ class AdoptionLock:
 
     @contextmanager
     def connection(self) -> Iterator[trio.CancelScope]:
-        """Runs a connection's block, which is cancelled when the member discards its own updates."""
+        """Runs the block that serves a connection, and cancels it if the member finds that it missed a CA rotation."""
         with trio.CancelScope() as scope:
             if self._is_discarding:
                 scope.cancel()
@@ -191,7 +193,10 @@ class AdoptionLock:
 
     @asynccontextmanager
     async def adopting(self, *, is_discarding: bool) -> AsyncIterator[None]:
-        """Waits for running merges. The block is shielded, because it may close the caller's own connection."""
+        """Holds the lock for a switch to a new CA, after waiting for running merges of records.
+
+        The block is shielded, because it may close the caller's own connection.
+        """
         with trio.CancelScope(shield=True):
             async with self._exclusive:
                 self._is_discarding = is_discarding

@@ -24,7 +24,10 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant, certified_name
 from keycluster.node.identity.pki import SERIAL_BYTES, CertificateRefused
 
 VALIDITY_S: Final = 3_650 * 86_400
-"""Must not change: a certificate's issue time is computed as its expiry minus this, since its notBefore is the CA's."""
+"""The validity period of a client certificate.
+
+It must not change: a certificate's issue time is computed as its expiry minus this, since its notBefore is the CA's.
+"""
 RSA_BITS_MIN, RSA_BITS_MAX = 2_048, 8_192
 CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 RECORD_PREFIX: Final = b"certificate/"
@@ -49,7 +52,7 @@ Lookup = Callable[[FactKind, bytes], Fact | None]
 class ClientCertificate:
     name: str
     serial: str
-    """Lower-case hexadecimal, without leading zeros."""
+    """The certificate's serial number, in lower-case hexadecimal without leading zeros."""
     expires_s: int
     der: bytes
     operations: tuple[str, ...] | None = None

@@ -21,7 +21,11 @@ _CONTENTS: Final = {
 
 
 class ObjectCounts:
-    """Caches the counts until a record is stored: counting visits every record, and a region can ask at any rate."""
+    """Counts a member's objects by kind.
+
+    The counts are cached until a record is stored, because counting visits every record, and a region can ask at any
+    rate.
+    """
 
     def __init__(self, state: ReplicatedState) -> None:
         self._state = state

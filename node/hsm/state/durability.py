@@ -24,7 +24,7 @@ def is_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> boo
 
 
 def require_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> None:
-    """Raises `HsmRefusal` unless `is_durable`."""
+    """Raises `HsmRefusal` unless two AZs have an update, or all members of a cluster that is in one AZ."""
     if not is_durable(azs, missing=missing):
         raise HsmRefusal(HsmCode.TOO_FEW_COPIES, not_durable_text(azs, missing=missing))
 
@@ -48,7 +48,7 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
 
 
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
-    """Returns the reason why these members can't all miss a rotation, or "".
+    """Returns the reason why a CA rotation can't proceed while members in these AZs are absent, or "".
 
     They will discard their own later updates, which is safe only if they can't make one durable on their own.
     """

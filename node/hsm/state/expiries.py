@@ -20,7 +20,7 @@ REFUSED: Final = 0
 
 
 def effective_expiry_s(certificate: bytes, chain: CaChain) -> int:
-    """Returns the earliest of a client certificate's expiry, its CA's, and the deadline that `check_issuer` applies."""
+    """Returns when a client certificate stops working: at its expiry, its CA's, or a rotation's renewal deadline."""
     issuer = chain.issuer_of(certificate)
     if issuer is None:
         return REFUSED
@@ -42,10 +42,13 @@ class ClientExpiries:
         self._state = state
         self._place = -1
         self._recorded: dict[str, int] = {}
-        """The result for the recorded certificates, cached until a record is stored."""
+        """The earliest expiry among the recorded certificates of each kind, cached until a record is stored."""
 
     async def earliest(self, users: Iterable[UserStatus]) -> dict[str, int]:
-        """Returns Unix seconds by `ClientKind`. Regions' certificates aren't recorded, so they come from `users`."""
+        """Returns the earliest certificate expiry for each kind of client, in seconds since 1970.
+
+        Regions' certificates aren't recorded, so they come from `users`.
+        """
         if self._place != (place := self._state.store.last_place):
             self._recorded, self._place = await self._read_recorded(), place
         regions = [user.expires_s for user in users if user.expires_s is not None]

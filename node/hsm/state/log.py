@@ -99,7 +99,7 @@ class HsmLog:
                 self._comes = trio.Event()
                 batch, self._batch = self._batch, _Batch()
                 if batch.entries:
-                    await self._bring(batch)
+                    await self._write_with_retries(batch)
 
     async def finish(self) -> None:
         """Waits until all queued entries are written or have failed."""
@@ -131,7 +131,7 @@ class HsmLog:
             pass
         return last
 
-    async def _bring(self, batch: _Batch) -> None:
+    async def _write_with_retries(self, batch: _Batch) -> None:
         """Writes a batch, retrying until it succeeds."""
         self._under_way = batch, trio.current_time()
         frame = encode_frame(batch.entries, previous=self.head, sequence=self.entries)

@@ -110,7 +110,10 @@ class LogChecker:
     """
 
     def __init__(self, *, known: tuple[int, bytes] | None = None) -> None:
-        """`known` is a checkpoint from an earlier check: the number of entries, and the chain's hash at that point."""
+        """Starts a verification.
+
+        `known` is a checkpoint from an earlier check: the number of entries, and the chain's hash at that point.
+        """
         self._known = known
         self.head: bytes | None = None
         """The hash of the last verified frame."""

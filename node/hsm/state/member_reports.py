@@ -21,7 +21,7 @@ from keycluster.node.hsm.state.restriction_records import Permission
 
 VERSION_NAME: Final = b"cluster"
 UNREPORTED: Final = 1
-"""The link version whose members write no report."""
+"""The protocol version that is assumed for a member which hasn't published its version."""
 
 
 class MemberReport(Struct, frozen=True, array_like=True):
@@ -40,7 +40,10 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 
 
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
-    """Signs a restriction record. Returns none while a member may run a release whose grants wouldn't lift it."""
+    """Signs a record that takes a permission away, without storing it.
+
+    Returns no record while a member may run an older release, which couldn't lift the restriction again.
+    """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
         versions.discard(UNREPORTED)  # Link version 1 gets no records any more, so this member has only just joined.

@@ -22,7 +22,10 @@ class MemberTls:
         return TlsIdentity(certificate, self._sealed.private_key, self._state.chain.links(self._issuer(certificate)))
 
     def kmip_identity(self, now_s: int) -> TlsIdentity:
-        """Leaves out the CAs whose clients are no longer accepted, because Java rejects chains of more than ten."""
+        """Returns the member's certificate and chain for the KMIP port.
+
+        The chain leaves out the CAs whose clients are no longer accepted, because Java rejects chains of more than ten.
+        """
         identity, chain = self.identity(), self._state.chain
         expired = sum(chain.renew_by_s(generation) <= now_s for generation in range(len(identity.chain)))
         return TlsIdentity(identity.certificate, identity.private_key, identity.chain[: len(identity.chain) - expired])
@@ -35,7 +38,10 @@ class MemberTls:
         return max(sealed, record.content, key=lambda certificate: (self._issuer(certificate), expiry_of(certificate)))
 
     def _issuer(self, certificate: bytes) -> int:
-        """An unknown CA is a later one: `hsm renew` ran while this member hadn't learnt of the rotation."""
+        """Returns the position, among the tenant's CAs, of the one that issued a certificate.
+
+        An unknown CA counts as the next one: `hsm renew` ran while this member hadn't learnt of the rotation.
+        """
         issuer = self._state.chain.issuer_of(certificate)
         return self._state.chain.generation + 1 if issuer is None else issuer
 

@@ -29,8 +29,10 @@ OBJECT_KINDS: Final = (
     FactKind.OBJECT_DELETED,
 )
 RESTRICTION_STEP: Final = 1 << 44
-"""Added to the version of an object's attributes by an update that restricts it. No time in milliseconds reaches this,
-so the update supersedes every concurrent one that doesn't restrict."""
+"""The amount that an update which restricts an object adds to the version of its attributes.
+
+No time in milliseconds reaches this, so the update supersedes every concurrent one that doesn't restrict.
+"""
 
 
 class Account(NamedTuple):
@@ -58,7 +60,10 @@ def owner_of(content: ObjectFact) -> Account:
 
 
 def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
-    """The key's name replaces a lost label or id."""
+    """Returns the labels and id on which two versions of a key's share agree.
+
+    Where they differ, the key's name takes the place of its label or id.
+    """
     labelled = {(each.name, each.label) for each in other.certificates}
     return SharedNames(
         one.since,
@@ -179,7 +184,7 @@ class ApplicationObjects:
             self._index(record)
 
     def _without_lost_names(self, record: Fact) -> Fact:
-        """Returns the record or, if it would give a share a lost name back, a later version without that name.
+        """Returns a key share's record, or a later version of it without any label or id that the share has lost.
 
         Members that are cut off from each other record different losses, and only one of their records wins.
         """

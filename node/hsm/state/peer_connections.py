@@ -136,7 +136,7 @@ class PeerConnections:
 
     @property
     def lacking(self) -> str:
-        """The reason why this token lacks keys that other members have, or "" if it lacks none."""
+        """The reason why this node's token lacks keys that other members have, or "" if it lacks none."""
         others = self._sharing.others() if self._lacking else {}
         return next((reason for node, reason in self._lacking.items() if node in others), "")
 
@@ -185,7 +185,7 @@ class PeerConnections:
             await trio.sleep(CATCH_UP_CHECK_S)
 
     async def catch_up_with(self, nodes: Collection[NodeId]) -> set[NodeId]:
-        """Polls the other members. Returns those of `nodes` whose records, as of this call, this node then has."""
+        """Fetches new records from the other members. Returns those of `nodes` from which that succeeded in time."""
         began = trio.current_time()
         self.poll_now()
 
@@ -298,7 +298,7 @@ class PeerConnections:
                     await self._erase_if_copied(link)
                     return
                 # On every poll: an older key may arrive late, through a third member.
-                await self._get_encryptions(link)
+                await self._request_encryption_budget(link)
                 backoff.reset()
                 self._links[node] = link
                 self._heard.add(node)
@@ -366,7 +366,10 @@ class PeerConnections:
             raise HsmRefusal(HsmCode.INVALID, str(refusal)) from None
 
     async def _erase_if_copied(self, link: HsmLink) -> None:
-        """Ends this node's suspension if the peer has all its keys and updates. Raises `LinkLost` or `HsmRefusal`."""
+        """Erases this removed node's keys if the peer has all its keys and updates.
+
+        Raises `LinkLost` or `HsmRefusal`.
+        """
         if undecided_updates(self._sharing):
             return
         store = self._sharing.store
@@ -381,7 +384,7 @@ class PeerConnections:
             await link.ask(ConfirmCopies(page), Done)  # Rule H4.
         await self._sharing.end_suspension()
 
-    async def _get_encryptions(self, link: HsmLink) -> None:
+    async def _request_encryption_budget(self, link: HsmLink) -> None:
         """Asks a peer for part of its encryption budget for the keys that were created before this node joined."""
         missing = self._sharing.without_encryptions()
         for start in range(0, len(missing), MATERIALS_MAX):

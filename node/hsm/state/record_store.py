@@ -45,7 +45,7 @@ so after a restart the same file would pass, and the member would serve without 
 STORE_KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 REWRITTEN: Final = 1
-"""The file's mark (`Database.rewrite`) while no record has been deleted or replaced since its last rewrite."""
+"""The value in the database's header that says that no record was deleted or replaced since its last rewrite."""
 
 _SCHEMA: Final = Schema(
     (
@@ -90,7 +90,7 @@ class StoreUpdate:
     that writes the record without listing it here makes it visible."""
     set_aside: Sequence[Fact] = ()
     settled: Sequence[RecordId] = ()
-    """The records that are no longer set aside."""
+    """The ids of records to remove from those that await the officer's decision after a rotation."""
 
 
 class RecordStore:
@@ -108,14 +108,14 @@ class RecordStore:
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
         self.restrictions: dict[bytes, set[bytes]] = {}
-        """The names of restriction records, even erased ones, by the part before the member's name."""
+        """The names of restriction records, even erased ones, by the prefix that identifies the permission."""
         self.set_aside: dict[RecordId, Fact] = {}
         self._nonces: dict[tuple[int, bytes], bytes] = {}
         """The nonce of each committed row. It identifies the row's version, so a verification finds lost writes."""
         self._load()
         self.has_revocations = any(self.of(FactKind.REVOCATION))
         self.link_version = max((kind.link_version for kind, _ in self._records), default=1)
-        """The link version that a member needs for these records."""
+        """The lowest protocol version that a member needs to decode all of the stored records."""
 
     @classmethod
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "RecordStore":
@@ -182,7 +182,10 @@ class RecordStore:
     # Writes.
 
     def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
-        """Extends a change so that it drops the set-aside records that it stores again, supersedes or deletes."""
+        """Returns the change, extended to delete those records withdrawn after a rotation that it makes obsolete.
+
+        It does so if it stores them again, supersedes them or deletes them.
+        """
         if not (change.set_aside or (change.records and self.set_aside)):
             return change
         written = {(record.kind, record.name): record for record in change.records}

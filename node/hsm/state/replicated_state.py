@@ -95,7 +95,7 @@ class ReplicatedState:
         )
         self.adoption_lock = AdoptionLock()
         self.held_generation = 0
-        """The newest generation of masking keys in the token, as of `note_masking_keys`."""
+        """The newest generation of masking keys in the token, when `note_masking_keys` last checked."""
         self.members_changed = trio.Event()
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """The `KEY` records, by key name and then by material name."""
@@ -132,7 +132,7 @@ class ReplicatedState:
             for record in list(self.store.of(FactKind.KEY)):
                 if not self.materials.has(material_name(record)):
                     await self.materials.take(record)
-            await self._take_out_deleted()
+            await self._remove_deleted_keys()
         await self.objects.begin()
         if self.chain.generation:
             await self.note_masking_keys()
@@ -187,7 +187,7 @@ class ReplicatedState:
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether this member took part in all rotations after this generation, and none of them can be complete.
+        """Whether the CA rotations after generation `since` are certainly unfinished, and this member took part in all.
 
         A rotation is complete only once every member that took part has its `MASKING_GENERATION` record. Any other
         member can't tell, so it makes no allowance for the retired CA or the retired masking keys.
@@ -195,7 +195,11 @@ class ReplicatedState:
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether a member that obeys this CA may send records, and keeps them when it adopts the current CA."""
+        """Whether to accept records from a member whose CA is `ca_id`.
+
+        That must be the current CA, or one retired by an unfinished rotation in which both members took part. A trusted
+        member also keeps its records when it switches CAs.
+        """
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
         since = self.chain.ids.index(ca_id)
@@ -203,7 +207,10 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """False if a new key would be wrapped under retired masking keys, although the rotation may be complete."""
+        """Whether this member may create keys.
+
+        It may not if they would be wrapped under retired masking keys, although the rotation may be complete.
+        """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
 
@@ -285,8 +292,8 @@ class ReplicatedState:
         ]
         if keys or self._ended:
             async with self._changing_keys:
-                await self._keep([record for record in keys if await self._is_taken(record, learnt)])
-                await self._take_out_deleted(learnt)
+                await self._keep([record for record in keys if await self._try_import_key(record, learnt)])
+                await self._remove_deleted_keys(learnt)
         learnt.postponed += map(
             str, await self.objects.merge([record for record in others if record.kind in OBJECT_KINDS])
         )
@@ -471,7 +478,7 @@ class ReplicatedState:
         azs = {self.me.az} if maker is None else {self.me.az, content_of(maker, MemberFact).az}
         return LocalKeyState(left, tuple(sorted(azs)))
 
-    async def _is_taken(self, record: Fact, learnt: MergeResult) -> bool:
+    async def _try_import_key(self, record: Fact, learnt: MergeResult) -> bool:
         """Imports a record's key, if it has one, into the token. Returns whether the record may be stored."""
         if record.kind is FactKind.KEY and self._is_news(record):
             try:
@@ -481,7 +488,7 @@ class ReplicatedState:
                 return False
         return True
 
-    async def _take_out_deleted(self, learnt: MergeResult | None = None) -> None:
+    async def _remove_deleted_keys(self, learnt: MergeResult | None = None) -> None:
         """Removes deleted keys from the token. A `TokenError` is added to `learnt.postponed`, or raised if `learnt` is
         None."""
         for material in sorted(self._ended):

@@ -21,11 +21,11 @@ from keycluster.node.hsm.facts import RESTRICTION, content_of, is_restriction
 from keycluster.node.hsm.state.record_store import RecordStore
 
 PREFIXES_CACHED: Final = 4_096
-"""Each request looks up its user's permissions, so their digests are cached."""
+"""The number of permissions whose record name prefixes are cached, because each request looks up its user's."""
 
 
 class Permission(NamedTuple):
-    """Something that a record allows, and that a restriction can take away."""
+    """A right that a replicated record gives, such as using a shared key, and that a separate record can take away."""
 
     kind: FactKind
     name: bytes
@@ -33,12 +33,12 @@ class Permission(NamedTuple):
     """Tells one record's permissions apart: a KMIP attribute's name, or a crypto user's generation, for example."""
 
     def records(self, store: RecordStore) -> list[Fact]:
-        """Returns each member's last restriction, or the record that has lifted it."""
+        """Returns each member's latest record that restricts this permission, or that lifts its restriction."""
         names = sorted(store.restrictions.get(_prefix(self), ())) if store.restrictions else ()
         return [record for name in names if (record := store.get(FactKind.OBJECT, name)) is not None]
 
     def in_force(self, store: RecordStore) -> list[Fact]:
-        """Returns the restrictions that no grant has lifted. Each member has at most one."""
+        """Returns the records that currently take this permission away. Each member has at most one."""
         return list(filter(_is_in_force, self.records(store)))
 
     def is_restricted(self, store: RecordStore) -> bool:
@@ -49,19 +49,19 @@ class Permission(NamedTuple):
         return min((content_of(record, RestrictionFact).until_s for record in self.in_force(store)), default=None)
 
     def restriction(self, store: RecordStore, me: NodeId, sign: Callable[..., Fact], until_s: int = 0) -> Fact:
-        """Signs this member's next restriction, without storing it."""
+        """Signs a new record with which this member takes the permission away, without storing it."""
         name = _prefix(self) + b"/" + me.encode()
         known = store.get(FactKind.OBJECT, name)
         version = 1 if known is None else known.version + (2 if _is_in_force(known) else 1)
         return sign(FactKind.OBJECT, name, RestrictionFact(self.kind, self.name, until_s), version=version)
 
     def lifts(self, store: RecordStore, sign: Callable[..., Fact]) -> list[Fact]:
-        """Signs the records that lift the restrictions which this member knows, without storing them."""
+        """Signs the records that grant the permission again, one for each known restriction, without storing them."""
         return [sign(each.kind, each.name, each.content, version=each.version + 1) for each in self.in_force(store)]
 
 
 def restricted_name(record: Fact, kind: FactKind) -> bytes:
-    """If `record` restricts a record of this kind, or lifts that, returns that record's name. Otherwise returns b""."""
+    """Returns the name of the record of this kind whose permission `record` takes away or restores, or else b""."""
     restriction = content_of(record, RestrictionFact) if is_restriction(record) else None
     return restriction.name if restriction is not None and restriction.kind is kind else b""
 

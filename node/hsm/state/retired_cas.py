@@ -21,7 +21,10 @@ MISSED_ROTATION: Final = (
     "run `keycluster hsm rotate --resume` or, if no such member is left, `keycluster hsm rotate --for-survivors DIR`"
 )
 ZEROISED: Final = "this member was removed, and has destroyed its keys"
-"""A removed member learns of no rotation, so this refusal is how it confirms its removal afterwards."""
+"""The error message of a removed member that has erased its keys.
+
+Such a member learns of no rotation, so this is how it confirms its removal afterwards.
+"""
 RETIRED_OFFICER: Final = (
     "a rotation has retired this tenant directory's CA: use the directory that ran it. If it was interrupted, run "
     "`keycluster hsm rotate` again"

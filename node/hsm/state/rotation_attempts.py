@@ -1,4 +1,4 @@
-"""Keeps admissions and other rotations apart from a rotation that may still take effect.
+"""Blocks new members and other CA rotations while an attempted rotation may still take effect.
 
 A rotation replaces the list of members by the one that the officer confirmed. The member that begins it, its
 *coordinator*, may store it and then be unreachable for any length of time. So this is a two-phase commit: first all
@@ -23,11 +23,14 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 OPEN: Final = 1
 CLOSED: Final = 2
-"""The versions of an attempt's record."""
+"""The version of a rotation attempt's record once the attempt can no longer take effect."""
 
 
 class RotationAttempts:
-    """Opens, closes and enforces the records of attempts. Methods may raise `HsmRefusal` or `TokenError`."""
+    """Tracks attempts to rotate the CA, and blocks joins and other rotations while one is open.
+
+    Methods may raise `HsmRefusal` or `TokenError`.
+    """
 
     def __init__(self, state: ReplicatedState, others: PeerConnections) -> None:
         self._state = state
@@ -35,12 +38,15 @@ class RotationAttempts:
         self._lock = trio.Lock()
 
     def coordinators(self) -> tuple[NodeId, ...]:
-        """Returns the members whose attempts may still take effect, as far as this member knows."""
+        """Returns the members that began a CA rotation which may still take effect, as far as this member knows."""
         return tuple(sorted({NodeId(record.origin) for record in self._open()}))
 
     @asynccontextmanager
     async def admitting(self) -> AsyncIterator[None]:
-        """Guards a block that stores a new member's record. After it, any attempt's coordinator finds that record."""
+        """Runs a block that stores a new member's record, or raises `HsmRefusal` if a CA rotation may be in progress.
+
+        A member that begins a rotation afterwards finds that record.
+        """
         async with self._lock:
             await self._settle()
             yield
@@ -48,7 +54,7 @@ class RotationAttempts:
 
     @asynccontextmanager
     async def attempting(self, chain: CaChain) -> AsyncIterator[None]:
-        """Guards a block that adopts the last rotation of `chain`.
+        """Announces a rotation to the members that take part, and runs the block that switches to its new CA.
 
         When it starts, the members that take part admit nobody, and this member has all their member records.
         """
@@ -72,13 +78,16 @@ class RotationAttempts:
                     await self._others.tell(closed)
 
     async def close_own(self) -> list[Fact]:
-        """Closes the attempts that this member hasn't adopted. Call it only while none is running, as at startup."""
+        """Marks this member's unfinished attempts to rotate the CA as ended.
+
+        Call it only while none is running, as at startup.
+        """
         with suppress(HsmRefusal):  # The disk is full. They stay open, which is safe.
             return await self._close([record for record in self._open() if record.origin == self._state.me.node])
         return []
 
     async def note_removal(self) -> None:
-        """Closes the attempts of removed coordinators if that is possible now, so that no join has to wait for it."""
+        """Marks the CA rotations that removed members had begun as ended, if possible, so that no join has to wait."""
         state, coordinators = self._state, self.coordinators()
         if (
             coordinators
@@ -90,7 +99,7 @@ class RotationAttempts:
                     await self._settle()
 
     async def _settle(self) -> None:
-        """Closes the open attempts, or raises `HsmRefusal` if one of them can still take effect."""
+        """Marks all open attempts to rotate the CA as ended, or raises `HsmRefusal` if one can still take effect."""
         state = self._state
         await self.close_own()
         if not self._open():

@@ -1,4 +1,4 @@
-"""The updates that a member accepted under a retired CA, and that the rotation and its peers don't know.
+"""The updates that a member accepted under a retired CA, and withdrew (set aside) because its peers lack them.
 
 The retired CA may have caused them. But they may also have been acknowledged: a removed member that still ran can have
 provided the second copy, and so can one that joined unknown to the rotation. So new keys are neither served nor
@@ -78,7 +78,7 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 
 
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
-    """Returns the keys to the cluster, or destroys them. The member must have all of its peers' records.
+    """Keeps or destroys the keys that this member withdrew after a rotation. It must have all of its peers' records.
 
     Raises `HsmRefusal` if some can't be kept at the moment, or `TokenError`.
     """
@@ -86,7 +86,7 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
     if keep:
         keys = new_keys(state.store.set_aside.values(), state)
-        result = await state.learn([_vouched_for(record, state) for record in keys])
+        result = await state.learn([_signed_again(record, state) for record in keys])
         if failures := result.refused + result.postponed:
             raise HsmRefusal(HsmCode.NOT_READY, f"a key that was set aside can't be kept: {failures[0]}")
     await state.objects.remove_unrecorded([name for kind, name in settled if kind is FactKind.APPLICATION_OBJECT])
@@ -100,8 +100,11 @@ def new_keys(records: Collection[Fact], state: ReplicatedState) -> list[Fact]:
     return [*(record for record in records if restricted_name(record, FactKind.OBJECT) in names), *keys]
 
 
-def _vouched_for(record: Fact, state: ReplicatedState) -> Fact:
-    """Signs a record again if its origin isn't a member, or if another member has that name now."""
+def _signed_again(record: Fact, state: ReplicatedState) -> Fact:
+    """Returns the record, signed again by this member if its signature no longer verifies.
+
+    That happens if its signer isn't a member, or if another member has that name now.
+    """
     if _is_signed(record, state, state.key_of):
         return record
     name = kept_key_record_name(record, state.me.node) if record.kind is FactKind.KEY else record.name

@@ -14,7 +14,7 @@ from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.restriction_records import Permission
 
 NO_EPOCH: Final = 0
-"""The epoch of a user whose resets conflict. No session has it."""
+"""The password version (epoch) of a user whose concurrent password resets conflict. No session is valid for it."""
 
 U = TypeVar("U", bound=UserFact)
 
@@ -37,13 +37,13 @@ def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None
 
 
 def account_permission(name: str, user: UserFact) -> Permission:
-    """Returns the permission that deleting the user restricts."""
+    """Returns the permission that stands for the user's existence, and that deleting the user takes away."""
     if isinstance(user, CryptoUserFact):
         return Permission(FactKind.CRYPTO_USER, name.encode(), user.generation)
     return Permission(FactKind.USER, name.encode())
 
 
 def password_permission(name: str, user: UserFact) -> Permission:
-    """Returns the permission that a reset restricts: logging in with any other password."""
+    """Returns the permission that a password reset takes away: logging in with any other password."""
     account = account_permission(name, user)
     return Permission(account.kind, account.name, f"password{account.detail}")

@@ -101,7 +101,7 @@ class MaskedKey(Struct, frozen=True, array_like=True):
     wrapped: bytes
     """The private or secret key under a masking key, with whatever the token needs to verify it."""
     public_key: bytes
-    """SubjectPublicKeyInfo, DER. Empty for a secret key."""
+    """The public key (SubjectPublicKeyInfo, DER). Empty for a secret key."""
 
 
 class KeyOperation(Struct, frozen=True, array_like=True):

@@ -45,11 +45,11 @@ Slot: TypeAlias = tuple[int, str]
 """One masking key's generation, and its name in that kind of token."""
 SOFTWARE_NAMES: Final = ("stores", "applications")
 PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
-"""The keys of release 0.3.0, in the order in which it concatenates them."""
+"""The names of the masking keys that release 0.3.0 knows, in the order in which it concatenates them."""
 
 
 def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
-    """Returns the masking keys that a generation needs, to serve every purpose that these do."""
+    """Returns the ids of the masking keys in `generation` that have the same purposes as those in `held`."""
     return {MaskingKeyId(generation, id_.purpose) for id_ in held}
 
 

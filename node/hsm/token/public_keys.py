@@ -20,7 +20,7 @@ CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
     KeyType.SECP256K1: ec.SECP256K1(),
 }
 RSA_EXPONENT_BITS_MAX: Final = 64
-"""OpenSSL rejects larger public exponents in large keys."""
+"""The maximum size of an RSA public exponent. OpenSSL rejects larger ones in large keys."""
 
 _RSA_ENCRYPTION: Final = bytes.fromhex("06092a864886f70d010101")
 _EC_PUBLIC_KEY: Final = bytes.fromhex("06072a8648ce3d0201")

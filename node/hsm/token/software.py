@@ -113,7 +113,10 @@ class SoftwareToken:
         label: str = "",
         keys_max: int = KEYS_MAX,
     ) -> None:
-        """`secret` is the 32-byte key that seals the files. If the directory has no token yet, one is created."""
+        """Sets up the token in `folder`, which `run` opens.
+
+        `secret` is the 32-byte key that seals the files. If the directory has no token yet, one is created.
+        """
         self._folder = folder
         self._files = SealedFiles(secret, disk=disk, entropy=entropy)
         self._applications = SoftwareApplicationKeys(
@@ -124,7 +127,10 @@ class SoftwareToken:
         self._label = label
         self._keys_max = keys_max
         self._changing = trio.Lock()
-        """Also held while unwrapping, or a key unwrapped before `zeroise` could be stored after it."""
+        """The lock that serialises changes to the token.
+
+        It is also held while unwrapping, or a key unwrapped before `zeroise` could be stored after it.
+        """
         self.masking_generation = 0
         self._masking_keys: dict[Slot, bytes] = {}
         self._transport_pair: WrapKeyPair | None = None

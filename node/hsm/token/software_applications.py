@@ -71,7 +71,7 @@ class SoftwareApplicationKeys:
         self._operations = trio.CapacityLimiter(OPERATION_THREADS)
 
     def open(self) -> None:
-        """Lists the keys. Blocks."""
+        """Reads the names of the stored keys from the disk. Blocking."""
         self.names = self._files.key_names(self._folder)
 
     async def make(self, key_type: KeyType, masking_key: bytes) -> MaskedKey:
@@ -103,7 +103,10 @@ class SoftwareApplicationKeys:
         return await _in_thread(rewrap, self._operations)
 
     async def take(self, name: bytes, key: MaskedKey, masking_keys: Callable[[], Sequence[bytes]]) -> None:
-        """`masking_keys` is called under the lock, so that nothing is stored after `zeroise`."""
+        """Unwraps an application key and stores it as `name`, unless that exists.
+
+        `masking_keys` is called under the lock, so that nothing is stored after `zeroise`.
+        """
         async with self._writing:
             if name in self.names:
                 return
@@ -205,7 +208,10 @@ def _mask(key_type: KeyType, material: bytes, masking_key: bytes) -> MaskedKey:
 
 
 def unwrap_with_any(unwrap: Callable[[bytes, bytes], bytes], masking_keys: Sequence[bytes], wrapped: bytes) -> bytes:
-    """Tries each masking key, which is safe because key wrap is authenticated. Raises `KeyNotAccepted`."""
+    """Unwraps a key by trying each masking key, which is safe because key wrap is authenticated.
+
+    Raises `KeyNotAccepted`.
+    """
     for masking_key in masking_keys:
         with suppress(InvalidUnwrap, ValueError):
             return unwrap(masking_key, wrapped)

@@ -157,7 +157,10 @@ def _decrypt_oaep(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operati
 
 
 def _decrypt_pkcs1(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) -> bytes:
-    """From OpenSSL 3.2, which the library's wheels contain, bad padding gives pseudo-random bytes and no error."""
+    """Decrypts with RSA and PKCS #1 v1.5 padding.
+
+    From OpenSSL 3.2, which the library's wheels contain, bad padding gives pseudo-random bytes and no error.
+    """
     try:
         return key.decrypt(operation.data, padding.PKCS1v15())
     except ValueError:

@@ -160,7 +160,10 @@ class ApplicationKeyAdmin:
     # Stored keys.
 
     def take_key(self, call: TakeApplicationKey) -> Answer:
-        """Verifies a temporary copy first, which tells a bad key from a full token. Doesn't check for duplicates."""
+        """Unwraps an application key, and stores it in the token without checking for duplicates.
+
+        It verifies a temporary copy first, which tells a bad key from a full token.
+        """
         key_type, token = call.key.key_type, self._token
         family, label = Family.of(key_type), application_label(key_type, call.name)
         under = self._masking_key_of(call.key)

@@ -62,7 +62,10 @@ class ApplicationMaskingKeys:
         return keys[family]
 
     def newest_first(self, family: Family) -> Iterator[int]:
-        """Yields the family's masking key of each generation. Only the process that stores them sees all."""
+        """Yields the masking keys for this family of key types, newest generation first.
+
+        Only the process that stores them sees all.
+        """
         for generation in self._generations(family):
             if keys := self.complete_set(MaskingKeyId(generation, family.purpose)):
                 yield keys[family]

@@ -63,14 +63,14 @@ def read_public_key(token: OpenToken, key_type: KeyType, object_: int) -> Public
 
 
 def is_whole(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
-    """Whether the object's import was completed. Much faster than `is_proved`, because it signs nothing."""
+    """Whether a key's import into the token was completed. Much faster than `is_proved`, because it signs nothing."""
     if key_type.is_symmetric:
         return is_proved(token, key_type, key, proof)
     return _public_key(token, key_type, key, proof) is not None
 
 
 def is_proved(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
-    """Whether the object is the key that `proof` identifies. False on any error of the module."""
+    """Whether the token's object is the key that `proof`, from its CKA_ID, identifies. False on any module error."""
     if key_type.is_aes:
         return token.is_proved(key, proof)
     digest = os.urandom(_DIGEST_BYTES)

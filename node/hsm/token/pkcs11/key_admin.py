@@ -103,9 +103,9 @@ class KeyAdmin:
         return [msgspec.msgpack.encode(id_) for id_ in ids]
 
     def has_unrestricted_masking_key(self, _call: HasUnrestrictedMaskingKey) -> Answer:
-        return [b""] if self._unrestricted() else []
+        return [b""] if self._unrestricted_masking_keys() else []
 
-    def _unrestricted(self) -> list[int]:
+    def _unrestricted_masking_keys(self) -> list[int]:
         """Returns the first masking key's copies that allow every mechanism, although the module can limit them."""
         template = self._masking_template()
         keys = (key.handle for key in self._token.marked(MASKING_KEY_LABEL))
@@ -126,7 +126,10 @@ class KeyAdmin:
 
     @contextmanager
     def _new_masking_key(self) -> Iterator[Unwrap]:
-        """Generates a masking key to be imported as later members import it, so that it gets the same attributes."""
+        """Generates a masking key, and yields a function that unwraps it.
+
+        So the first member imports it as later members do, and it gets the same attributes.
+        """
         new = self._module.generate_key(self._token.session, NEW_MASKING_KEY)
         carrier = self._module.generate_key(self._token.session, CARRIER_KEY)
         with self._token.destroying(new, carrier):
@@ -197,7 +200,7 @@ class KeyAdmin:
             own, label = self._masking_keys.get(generation), generation_label(MASKING_KEY_LABEL, generation)
             if own is not None and not self._opens(own.witness, under=copy):
                 raise KeyNotAccepted("the token has a different masking key")
-            replaced = [] if generation else self._unrestricted()
+            replaced = [] if generation else self._unrestricted_masking_keys()
             if own is not None and not replaced:
                 return
             witness = self._make_key(under=copy)
@@ -222,11 +225,11 @@ class KeyAdmin:
         return self._module.unwrap_key(self._token.session, wrapped, template, under=under, mechanism=mechanism)
 
     def _check_protection(self, key: int, witness: bytes) -> None:
-        if not self._token.has_attributes(key, MASKING_KEY) or self._betrays(key, witness):
+        if not self._token.has_attributes(key, MASKING_KEY) or self._ignores_attributes(key, witness):
             self._token.destroy(key)
             raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
 
-    def _betrays(self, key: int, witness: bytes) -> bool:
+    def _ignores_attributes(self, key: int, witness: bytes) -> bool:
         """Whether the token ignores the masking key's attributes.
 
         Tests whether it can unwrap a tenant key as readable, or wrap the masking key under an untrusted key.
@@ -298,13 +301,13 @@ class KeyAdmin:
         try:
             key = self._unwrap(wrapped, template, under=masking_key.handle, mechanism=Mechanisms.AES_KEY_WRAP)
         except Pkcs11Error as error:
-            raise self._why_not_taken(error, call.wrapped, masking_key) from None
+            raise self._diagnose_failed_import(error, call.wrapped, masking_key) from None
         if not self._token.is_proved(key, proof) or not self._token.has_attributes(key, TENANT_KEY):
             self._token.destroy(key)
             raise KeyNotAccepted("the imported key failed verification, or the module ignores its attributes")
         return []
 
-    def _why_not_taken(self, error: Pkcs11Error, wrapped: bytes, masking_key: _MaskingKey) -> Exception:
+    def _diagnose_failed_import(self, error: Pkcs11Error, wrapped: bytes, masking_key: _MaskingKey) -> Exception:
         """Diagnoses a failed import by testing which operations still work.
 
         SoftHSM returns the same error for a wrong key, a full disk and a broken token.

@@ -28,9 +28,12 @@ from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId
 FRAME_BYTES_MAX: Final = 16 << 20
 """Maximum frame size. The names of 100,000 keys take 2 MB, and a batch of encryptions takes 1 MB."""
 USE_BYTES_MIN: Final = 1 << 10
-"""Minimum weight of one operation. This limits a batch to 256 operations, which slow hardware completes in a second."""
+"""The minimum size that one operation counts towards a batch's limit.
+
+This limits a batch to 256 operations, which slow hardware completes in a second.
+"""
 SLOW_USE_BYTES: Final = 16 << 10
-"""Weight of an operation with an RSA, P-384 or P-521 key."""
+"""The size that an operation with an RSA, P-384 or P-521 key counts towards a batch's limit."""
 
 
 class PinRefused(TokenFailed):
@@ -117,7 +120,7 @@ class DescribeToken(Call, frozen=True):
 
     module: str
     label: str
-    """If empty, the module's first token is described."""
+    """The label of the token to describe. If empty, the module's first token is described."""
 
 
 class Probe(Call, frozen=True):
@@ -347,7 +350,10 @@ class Batch(Struct, frozen=True, array_like=True):
 
     calls: list[AnyCall]
     seconds: float
-    """The worker kills itself if the batch takes longer. The node enforces a timeout too, but may have exited."""
+    """The batch's time limit, after which the worker kills itself.
+
+    The node enforces a timeout too, but may have exited.
+    """
     forget: list[bytes] = []
     """Names of keys deleted or created since the last batch. The worker must drop its cached handles for them."""
 

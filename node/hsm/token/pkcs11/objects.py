@@ -148,7 +148,7 @@ class OpenToken:
         return self._found.get(label, [])
 
     def generations(self, label: str) -> list[int]:
-        """Returns the generations, newest first, of the cached objects that `generation_label` gives this label."""
+        """Returns the generations of the masking key with this label among the cached objects, newest first."""
         found = []
         for each in self._found:
             number = each.removeprefix(f"{label}/") if each.startswith(label) else ""
@@ -157,7 +157,9 @@ class OpenToken:
         return sorted(found, reverse=True)
 
     def marked(self, label: str) -> Iterator[FoundKey]:
-        """Yields the objects with this label whose ID ends in the node's mark. The caller must verify their proofs.
+        """Yields the objects with this label whose CKA_ID ends in this node's HMAC.
+
+        The caller must still verify that each is the key which its ID describes.
 
         Yields the cached objects first, and rescans the token only if the caller asks for more.
         """
@@ -283,7 +285,7 @@ def application_label(key_type: KeyType, name: bytes) -> str:
 
 
 def make_token(module: Module, call: MakeToken) -> None:
-    """Handles `MakeToken`.
+    """Initialises the module's first free token, unless the one that `call` describes already exists.
 
     The user PIN is set later, when the key administration process opens the token, so a crash in between is harmless.
     """
@@ -299,7 +301,7 @@ def make_token(module: Module, call: MakeToken) -> None:
 
 
 def check_pins(module: Module, call: CheckPins) -> None:
-    """Handles `CheckPins`. Raises `PinRefused` at the first wrong PIN."""
+    """Tests the token's PINs by logging in with each. Raises `PinRefused` at the first wrong PIN."""
     slot = find_slot(module, call.label)
     session = module.open_session(slot)
     if module.token_info(slot).flags & TokenFlag.USER_PIN_INITIALIZED:  # User first: the officer has fewer attempts.

@@ -20,7 +20,7 @@ from keycluster.node.system.helpers import piped_process
 PROGRAM: Final = "keycluster.node.hsm.token.pkcs11.worker"
 RECEIVE_BYTES: Final = 1 << 18
 GRACE_S: Final = 5.0
-"""Added to the worker's own timeout, so that the node times out first and reports a hang rather than a crash."""
+"""The time added to the worker's own timeout, so that the node times out first and reports a hang, not a crash."""
 
 
 class ProcessEnded(Exception):

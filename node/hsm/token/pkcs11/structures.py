@@ -112,7 +112,10 @@ class Mechanisms:
     """The mechanisms that the node uses, except AES-GCM."""
 
     _oaep = _OaepParameters(CKM.SHA_1, CKG.MGF1_SHA1, CKZ.DATA_SPECIFIED, None, 0)
-    """SoftHSM supports OAEP only with SHA-1. Collisions don't matter here, because no attacker chooses the input."""
+    """The parameters for wrapping keys with RSA-OAEP.
+
+    SoftHSM supports OAEP only with SHA-1. Collisions don't matter here, because no attacker chooses the input.
+    """
 
     AES_KEY_WRAP = Mechanism(CKM.AES_KEY_WRAP, None, 0)
     RSA_OAEP = Mechanism(CKM.RSA_PKCS_OAEP, ctypes.addressof(_oaep), ctypes.sizeof(_oaep))

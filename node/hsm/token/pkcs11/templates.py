@@ -20,7 +20,7 @@ from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template, Val
 
 KEY_BYTES: Final = 32
 TRANSPORT_KEY_BITS: Final = 3_072
-"""128 bits of security (NIST SP 800-57, part 1)."""
+"""The size of the RSA key that brings masking keys to a member: 128 bits of security (NIST SP 800-57, part 1)."""
 TRANSPORT_KEY_BYTES: Final = TRANSPORT_KEY_BITS // 8
 TRANSPORT_KEY_EXPONENT: Final = 65_537
 

@@ -155,7 +155,9 @@ class Pkcs11Token:
         keys_max: int = KEYS_MAX,
         is_borrowed: bool = False,
     ) -> None:
-        """The token must already be initialised, by `make_token` or by the vendor's tools.
+        """Sets up the token's worker pools, which `run` starts.
+
+        The token must already be initialised, by `make_token` or by the vendor's tools.
 
         `is_borrowed` means that the tenant initialised the token and may keep other objects in it, which `zeroise`
         preserves.
@@ -226,7 +228,10 @@ class Pkcs11Token:
         return modulus
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
-        """`transport_key` is the modulus of an RSA key. Its exponent is always 65,537."""
+        """Wraps all masking keys for another member's token.
+
+        `transport_key` is the modulus of an RSA key. Its exponent is always 65,537.
+        """
         if int.from_bytes(transport_key, "big").bit_length() != TRANSPORT_KEY_BITS or not transport_key[-1] & 1:
             raise KeyNotAccepted("this is not a PKCS #11 token's transport key")
         [wrapped] = await self.keeper.ask(WrapMaskingKey(transport_key))

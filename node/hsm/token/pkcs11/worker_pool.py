@@ -75,7 +75,10 @@ class WorkerPool:
     """A pool of `count` identical worker processes."""
 
     def __init__(self, opening: Open, *, variables: Mapping[str, str], count: int, batches: bool) -> None:
-        """`batches` lets a worker take several calls together. Key administration calls are slow and run singly."""
+        """Creates the pool, without starting its workers.
+
+        `batches` lets a worker take several calls together. Key administration calls are slow and run singly.
+        """
         self._opening = opening
         self._variables = variables
         self._count = count
@@ -95,7 +98,7 @@ class WorkerPool:
         async with trio.open_nursery() as nursery:
             async with trio.open_nursery() as starting:
                 for _ in range(self._count):
-                    starting.start_soon(nursery.start, self._keep_one, nursery)
+                    starting.start_soon(nursery.start, self._supervise_worker, nursery)
             task_status.started()
 
     async def run_on_demand(self) -> None:
@@ -103,7 +106,7 @@ class WorkerPool:
         await self._is_wanted.wait()
         async with trio.open_nursery() as nursery:
             for _ in range(self._count):
-                nursery.start_soon(self._keep_one, nursery)
+                nursery.start_soon(self._supervise_worker, nursery)
 
     def warm_up(self) -> None:
         self._is_wanted.set()
@@ -146,7 +149,7 @@ class WorkerPool:
         finally:
             self._may_run.set()
 
-    async def _keep_one(self, nursery: trio.Nursery, task_status: trio.TaskStatus[None] | None = None) -> None:
+    async def _supervise_worker(self, nursery: trio.Nursery, task_status: trio.TaskStatus[None] | None = None) -> None:
         """Keeps one worker running, and restarts it with exponential backoff.
 
         With a `task_status`, raises if the first worker can't open the token.
