@@ -149,6 +149,7 @@ class ApplicationCommands:
         return Session(HSM_LINK_VERSION, self._me.cluster_id, self._me.node, self._me.az, HsmRole.CRYPTO_USER)
 
     async def _list_objects(self, client: ClientSession, request: ListObjects, _request_id: bytes) -> Objects:
+        is_complete = not await self._keys.may_lack_objects()
         objects = self._keys.objects(
             self._account_or_officer(client),
             after=request.after,
@@ -156,7 +157,7 @@ class ApplicationCommands:
             link_version=request.link_version,
             is_logged_in=client.role is not HsmRole.APPLICATION,
         )
-        return Objects(tuple(objects), is_complete=not self._keys.may_lack_objects)
+        return Objects(tuple(objects), is_complete=is_complete)
 
     async def _read_import_key(self, _client: ClientSession, _request: ReadImportKey, _id: bytes) -> WrappingKey:
         return WrappingKey(await self._keys.import_key())

@@ -134,9 +134,8 @@ class ApplicationKeys:
 
     # Reads.
 
-    @property
-    def may_lack_objects(self) -> bool:
-        return self._others.may_lack_objects
+    async def may_lack_objects(self) -> bool:
+        return await self._others.may_lack_objects()
 
     def visible(self, account: Account, name: bytes) -> ObjectInfo:
         """Describes an object that the account owns, or a key that is shared with it."""

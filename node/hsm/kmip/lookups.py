@@ -45,6 +45,7 @@ async def locate(call: Call, fields: Fields) -> Payload:
     wanted = [_wanted(read_attribute(item)) for item in items]
     names = {each.name for each in wanted}
     storage = StorageStatus.ONLINE if status is None else StorageStatus(status)
+    may_lack_objects = await call.keeper.may_lack_objects()
     found = [
         (-kept.initial_at, kept.uid)
         async for kept in call.keeper.search(call.client.owner, wanted)
@@ -55,7 +56,7 @@ async def locate(call: Call, fields: Fields) -> Payload:
     if StorageStatus.ONLINE in storage and any(map(_selects_shared, wanted)):
         shared = call.keeper.token_keys.shared(call.client.owner)
         found += [(0, kept.uid) for kept in shared if _fits(call, kept, wanted)]  # A new share never comes first.
-    if not found and call.keeper.may_lack_objects:  # Rule H5.
+    if not found and may_lack_objects:  # Rule H5.
         raise HsmRefusal(HsmCode.NOT_READY, "another member may have such an object")
     newest_first = found[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
     uids = [uid for _, uid in newest_first]

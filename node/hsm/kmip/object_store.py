@@ -48,9 +48,8 @@ class ManagedObjectStore:
         self._entropy = entropy
         self._changing: dict[str, trio.Lock] = {}
 
-    @property
-    def may_lack_objects(self) -> bool:
-        return self._shared.may_lack_objects
+    async def may_lack_objects(self) -> bool:
+        return await self._shared.may_lack_objects()
 
     def changes(self, owner: str) -> trio.Lock:
         """Returns the lock that serialises read-modify-write operations on an owner's objects."""

@@ -52,6 +52,8 @@ POLLS_PER_CUT_OFF: Final = 3
 RESPONSE_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 ROTATION_S_MAX: Final = RESPONSE_S_MAX / 2
+LISTING_S_MAX: Final = 0.5
+"""The longest that a list of keys waits for a poll. After that it is marked as incomplete."""
 CATCH_UP_CHECK_S: Final = 0.01
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
@@ -140,14 +142,19 @@ class PeerConnections:
         others = self._sharing.others() if self._lacking else {}
         return next((reason for node, reason in self._lacking.items() if node in others), "")
 
-    @property
-    def may_lack_objects(self) -> bool:
-        """Whether this node can't import some keys, or the members that it can't reach could create one alone."""
+    async def may_lack_objects(self) -> bool:
+        """Whether other members may have acknowledged a key that this one lacks. Call it before listing keys.
+
+        A member that is cut off from this one can't push its keys here, so then this first polls the remaining ones.
+        """
         # Rule H5. If such a member reported a key as absent:
         #   1. A program creates its key at A and B, while C is cut off or lacks the masking keys.
         #   2. The program restarts, and searches at C.
         #   3. It finds nothing, and creates a second key with that label at A.
-        unreached_azs = {member.az for node, member in self._sharing.others().items() if node not in self._links}
+        heard = self.reached
+        if self._sharing.others().keys() - heard and not self.lacking:
+            heard = await self.catch_up_with(heard, timeout_s=LISTING_S_MAX)
+        unreached_azs = {member.az for node, member in self._sharing.others().items() if node not in heard}
         return bool(self.lacking) or len(unreached_azs) >= AZS_MIN
 
     def note_lacking(self, node: NodeId, reason: str) -> None:
@@ -184,7 +191,7 @@ class PeerConnections:
                 )
             await trio.sleep(CATCH_UP_CHECK_S)
 
-    async def catch_up_with(self, nodes: Collection[NodeId]) -> set[NodeId]:
+    async def catch_up_with(self, nodes: Collection[NodeId], *, timeout_s: float = math.inf) -> set[NodeId]:
         """Fetches new records from the other members. Returns those of `nodes` from which that succeeded in time."""
         began = trio.current_time()
         self.poll_now()
@@ -192,7 +199,7 @@ class PeerConnections:
         def polled() -> set[NodeId]:
             return {node for node in nodes if node in self._links and self._polled_at[node] >= began}
 
-        with trio.move_on_after(RESPONSE_S_MAX):
+        with trio.move_on_after(min(timeout_s, RESPONSE_S_MAX)):
             while self.reached.intersection(nodes) - polled():  # noqa: ASYNC110
                 await trio.sleep(CATCH_UP_CHECK_S)
         return polled()

@@ -44,3 +44,14 @@ async def test_a_complete_list_is_preferred_and_an_incomplete_one_proves_no_abse
         assert await run_in_lockstep(partial(find, {CKA.LABEL: b"earlier"}))
         with pytest.raises(HsmUnavailable, match="behind or cut off"):
             await run_in_lockstep(partial(find, {CKA.LABEL: b"later"}))
+
+
+@pytest.mark.virtual_time
+async def test_a_member_that_is_cut_off_from_one_peer_polls_the_others_before_it_lists(tmp_path, monkeypatch):
+    monkeypatch.setattr("keycluster.node.hsm.state.peer_connections.ASK_AGAIN_S", 60)
+    async with application_cluster(tmp_path, azs="abc") as cluster:
+        web, other = await cluster.user("web", places=[0]), cluster.client("web", places=[2])
+        await other.log_in("web", PASSWORD)
+        await cluster.hsm.cut(0, 2)
+        key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
+        assert [each.name for each in await other.objects()] == [key.name]
