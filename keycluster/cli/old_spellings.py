@@ -104,7 +104,8 @@ ADDED_IN_0_5: Final = {
         ("region link offer", "region link accept", "region link update", "key readmit-replica"), ("--approvals",)
     ),
     **dict.fromkeys(("region restore", "backup create", "backup verify"), ("--env-file", "--hidden-versions")),
-    **dict.fromkeys(("hsm restore", "hsm backup verify"), ("--env-file", "--member")),
+    "hsm restore": ("--env-file", "--member", "--node", "--az", "--address", "--seal", "--kmip-address"),
+    "hsm backup verify": ("--env-file", "--member"),
     **dict.fromkeys(("key replicate", "key set-primary"), ("--dry-run",)),
     "setup": (
         "--restore",

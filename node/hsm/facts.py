@@ -219,6 +219,10 @@ def is_kmip_object(fact: Fact) -> bool:
     return fact.kind is FactKind.OBJECT and fact.name.startswith(KMIP_OBJECT)
 
 
+def is_destroyed_kmip_object(fact: Fact) -> bool:
+    return is_kmip_object(fact) and fact.version >= KMIP_DESTRUCTION_STEP
+
+
 def is_restriction(fact: Fact) -> bool:
     return fact.kind is FactKind.OBJECT and fact.name.startswith(RESTRICTION)
 

@@ -184,7 +184,11 @@ class OfficerSession:
         """Reads the passphrase and unlocks the tenant directory. Raises CommandFailed."""
         self._folder: Path = options.tenant
         self._environment = real_environment()
-        self._hooks = OfficerHooks(partial(collect_approvals, getattr(options, "approvals", None)), self._note)
+        self._hooks = OfficerHooks(
+            partial(collect_approvals, getattr(options, "approvals", None)), self._note, self._note_member_time
+        )
+        self._lead = 0
+        """The nanoseconds by which the fastest member's clock is ahead of this one."""
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
         self._passphrase = self._next_passphrase = passphrases[0]
         try:
@@ -280,8 +284,13 @@ class OfficerSession:
 
         return note
 
+    def _note_member_time(self, time: int) -> None:
+        self._lead = max(self._lead, time - self._environment.clock.wall())
+
     def _note(self, request: HsmRequest) -> None:
-        if (entry := entry_for(request, self._environment.clock.wall() // SECOND)) is not None:
+        # Rule H2: a restore compares this time with an automatic backup's, so it is taken from the members' clocks.
+        # Otherwise a fast member's earlier backup would seem to have the revocation, and the restore would undo it.
+        if (entry := entry_for(request, (self._environment.clock.wall() + self._lead) // SECOND)) is not None:
             note_in_journal(self._folder, entry, self._environment)
 
 

@@ -13,6 +13,7 @@ from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 from keycluster.cli.common.trail_files import CREDENTIALS_HINT
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
 from keycluster.cluster.schema.key_stores.records import CLUSTER_ID_PATTERN
+from keycluster.cluster.types import SECOND
 from keycluster.node.archive.directory import open_archive
 from keycluster.node.hsm.custody.backup_format import MAGIC, BackupInvalid, OpenBackup, open_backup, read_backup
 from keycluster.node.hsm.custody.backup_store import SUFFIX
@@ -64,9 +65,16 @@ class BackupSource:
         key = ask_for_recovery_key(self._options.shares_file, self.newest.file.recovery_key_id)
         with reading(self._options.backup):
             backup, self.used = merge_backups(
-                self._candidates, lambda file: open_backup(file, key, entropy=self._environment.entropy)
+                self._candidates,
+                lambda file: open_backup(file, key, entropy=self._environment.entropy),
+                are_chosen=bool(self._options.member),
             )
         return backup
+
+    @property
+    def oldest_s(self) -> int:
+        """The time of the oldest merged backup. A later command may be in none, because the others' members may lag."""
+        return min(each.file.header.created_at for each in self._found if each.name in self.used) // SECOND
 
     @property
     def _left_out(self) -> list[str]:

@@ -29,6 +29,7 @@ from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.hsm.backup_report import backup_states, state_lines, states_json
 from keycluster.cli.hsm.backup_source import BackupSource, reading
 from keycluster.cli.hsm.ceremony import member_config, token_pins
+from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
 from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.environment import Environment
@@ -235,6 +236,9 @@ def verify(options: argparse.Namespace, output: Output) -> None:
 
 
 def restore(options: argparse.Namespace, output: Output) -> None:
+    if options.node or options.az or options.address or options.seal or options.kmip_address:
+        options.s3_url, options.env_file = None, options.bucket_file  # The new member's backups need them too.
+        generate_files(options, output)
     config, pins, environment = member_config(options), token_pins(options), real_environment()
     directory, disk = options.tenant, environment.disk
     source = BackupSource(options)
@@ -267,7 +271,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     backup = source.open()
     for line in source.lines():
         progress(line)
-    later = entries_after(journal, backup_id=header.backup_id, created_s=header.created_at // SECOND)
+    later = entries_after(journal, backup_id=header.backup_id, created_s=source.oldest_s)
     plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum, tenant=tenant, journal=journal)
 
     async def act() -> RestoreReport:

@@ -92,6 +92,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         _add_member_options(command)
         if name != "renew":
             _add_generating_options(command)
+            _add_store_options(command)
     remove = _officers(
         group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
     )
@@ -112,7 +113,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_users(group)
     _add_keys(group)
     application_commands.add_to(group, _officers, _later)
-    _add_member_options(custody_commands.add_to(group, _officers, _later))
+    restore = custody_commands.add_to(group, _officers, _later)
+    _add_member_options(restore)
+    _add_generating_options(restore)
     pkcs11_commands.add_to(group)
     register = _officers(
         group,
@@ -288,6 +291,10 @@ def _add_generating_options(command: argparse.ArgumentParser) -> None:
         help="with --node: tang:URL, key-file[:PATH], or file:TOML with [[seal]] tables (repeatable)",
     )
     add("--kmip-address", metavar="HOST:PORT", help="with --node: also serve KMIP, at this address")
+
+
+def _add_store_options(command: argparse.ArgumentParser) -> None:
+    add = command.add_argument
     add(
         "--s3-url",
         metavar="URL",

@@ -4,8 +4,10 @@ Every member writes its own series, and a restore merges the newest of each (`of
 has to be elected, and one that lags or has a wrong clock can't hide the others' keys.
 """
 
+import errno
 import hashlib
 import math
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -56,6 +58,7 @@ CHORE_S_MAX: Final = 5.0
 """The time limit for each task that accompanies a periodic backup, apart from writing the backup itself."""
 NOT_YET: Final = "no backup has been stored yet"
 NOT_SHARED: Final = "the directory has no other member's backup, so it may be on this machine: mount a shared one"
+OTHER_USER: Final = "permission denied: all members need the numeric user id that owns the directory, and this has %d"
 _FAILURES: Final = (ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken, ConfigError, HsmRefusal, TokenError)
 
 OpenStore = Callable[[Path | Bucket, Environment], ObjectStore]
@@ -167,7 +170,8 @@ class AutomaticBackups:
 
     async def _round(self, series: _Series) -> None:
         began = trio.current_time()
-        if all(self._state.me.node < node for node in self._others.reached):  # One material for each key is enough.
+        # Only the first member generates, even in a partition: two materials for each key could overflow the tokens.
+        if all(self._state.me.node < node for node in self._state.others()):
             await self.snapshots.fresh.generate(seconds_max=CHORE_S_MAX)
         try:
             place = backup_store.parse_store(series.setting.place)
@@ -181,10 +185,11 @@ class AutomaticBackups:
             if isinstance(place, Path) and not await self._is_shared(store):
                 raise ObjectStoreFailed(NOT_SHARED)
         except _FAILURES as error:
-            if series.trouble != str(error):
-                log.warning("automatic backups fail", place=series.setting.place, reason=str(error))
+            trouble = OTHER_USER % os.geteuid() if str(error) == os.strerror(errno.EACCES) else str(error)
+            if series.trouble != trouble:
+                log.warning("automatic backups fail", place=series.setting.place, reason=trouble)
                 series.due_at = trio.current_time() + RETRY_S
-            series.trouble = str(error) or type(error).__name__
+            series.trouble = trouble or type(error).__name__
             return
         series.trouble, series.passed_at, series.verified_s = "", began, last.time_s
         self.snapshots.coverage.stored = last.contents

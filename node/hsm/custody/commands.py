@@ -142,6 +142,8 @@ class CustodyCommands:
 
     async def _begin_backup(self, client: ClientSession, _request: BeginBackup, _request_id: bytes) -> BackupBegun:
         await self._snapshots.fresh.generate(seconds_max=MATERIAL_S_MAX)
+        if self._others.lacking:  # This file must suffice alone, whereas a restore merges automatic backups.
+            raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
         snapshot = await self._snapshots.take()
         if len(self._backups) >= BACKUPS_MAX:
             del self._backups[next(iter(self._backups))]

@@ -16,7 +16,13 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_attributes import read_extra
 from keycluster.cluster.wire.hsm_facts import SESSION_KEY_TOMBSTONE, Fact, FactKind
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, stored_recovery_key_id
-from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, RecordId, content_of, has_key, is_kmip_object
+from keycluster.node.hsm.facts import (
+    KMIP_KEY,
+    RecordId,
+    content_of,
+    has_key,
+    is_destroyed_kmip_object,
+)
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 RECEIPT: Final = BACKUP_RECORDS + b"receipt-%d"
@@ -94,7 +100,7 @@ class BackupCoverage:
                 yield from receipt.digests
 
     def _is_key(self, record: Fact) -> bool:
-        if not has_key(record) or (is_kmip_object(record) and record.version >= KMIP_DESTRUCTION_STEP):
+        if not has_key(record) or is_destroyed_kmip_object(record):
             return False
         # A backup that has a KMIP object also has the key that encrypts it.
         return (record.kind, record.name[:KEY_NAME_BYTES]) != (FactKind.KEY, KMIP_KEY) and self.needs_backup(record)

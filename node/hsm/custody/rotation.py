@@ -122,7 +122,7 @@ class RotationCommands:
         if known is None or not is_suspension(known[0]):
             raise HsmRefusal(HsmCode.INVALID, f"{request.node!r} is not a suspended member")
         member = HsmMember(request.node, known[1].az, known[1].address, known[1].identity_key)
-        result = await self._state.learn(new_keys(await self._others.read_suspended(member), self._state))
+        result = await self._state.learn(new_keys(await self._others.read_suspended(member), self._state.store.get))
         if failures := result.refused + result.postponed:
             raise HsmRefusal(HsmCode.NOT_READY, f"a key of {request.node} can't be kept: {failures[0]}")
         return Done()

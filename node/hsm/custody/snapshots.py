@@ -42,7 +42,6 @@ class SnapshotSource:
         self.coverage = BackupCoverage(state)
         self.fresh = FreshMaterial(state, others, token=token, clock=clock)
         self._state = state
-        self._others = others
         self._token = token
         self._private_key = private_key
         self._clock = clock
@@ -57,8 +56,6 @@ class SnapshotSource:
         record, key = store.get(FactKind.RECOVERY_KEY, RECORD_NAME), stored_recovery_key(store.get)
         if record is None or key is None:
             raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
-        if self._others.lacking:
-            raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
         # The snapshot comes first: masking keys are only ever added, so these can unwrap every key in it.
         records = [fact for _, fact in store.after(0) if not store.is_withheld(fact)]
         contents = self.coverage.contents()

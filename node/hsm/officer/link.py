@@ -11,6 +11,7 @@ from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.wire.approvals import Approval, ApprovalRequest, Challenge
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
+from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.hsm_link import HsmLink, LinkLost, M
 
 
@@ -26,6 +27,8 @@ class OfficerHooks:
     """Waits until enough officers have signed. Raises `ApprovalFailed`."""
     note_request: Callable[[HsmRequest], None] = lambda _request: None
     """Is called after a member has executed a request, or may have."""
+    note_member_time: Callable[[int], None] = lambda _time: None
+    """Is called with the time on a member's clock, in nanoseconds since 1970, whenever a member reports it."""
 
 
 class OfficerLink(HsmLink):
@@ -60,6 +63,8 @@ class OfficerLink(HsmLink):
             self._hooks.note_request(request)
             raise
         self._hooks.note_request(request)
+        if isinstance(response, HsmStatus):
+            self._hooks.note_member_time(response.time)
         return response
 
     async def have_approved(self, request: HsmRequest) -> None:

@@ -4,20 +4,22 @@ The records merge as they do between members, so it doesn't matter which member 
 records: if they contradict the choice, the officer must decide.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from keycluster.cluster.environment import ObjectStore, ObjectTooLarge
 from keycluster.cluster.schema.key_stores.records import CLUSTER_ID_PATTERN
-from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
 from keycluster.node.hsm.custody.backup_format import BackupFile, BackupInvalid, OpenBackup, read_backup
 from keycluster.node.hsm.custody.backup_store import generation_of, list_backups, member_directory, name_of
-from keycluster.node.hsm.facts import content_of, is_deleted, supersedes
+from keycluster.node.hsm.facts import content_of, has_key, is_deleted, is_suspension, merge, supersedes
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.officer.restore import RESTORED_FROM
+from keycluster.node.hsm.state.set_aside import describe_key, new_keys
 
 BACKUP_BYTES_MAX: Final = 2 << 30
+KEYS_NAMED_MAX: Final = 5
 CHOOSE: Final = "choose the members whose backups count with --member, or give one backup's full name"
 
 
@@ -85,11 +87,12 @@ def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
 
 
 def merge_backups(
-    found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup]
+    found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup], *, are_chosen: bool = False
 ) -> tuple[OpenBackup, list[str]]:
     """Merges the members' backups into one, and returns it with the names of those used. Raises `BackupInvalid`.
 
-    The backups of removed members don't count, nor do those from before a restore, which may have undone a deletion.
+    Backups from before a restore don't count, because the restore may have undone a deletion. A removed member's backup
+    adds only keys, and only if the officer has named the members (`are_chosen`).
     """
     opened = {each.name: decrypt(each.file) for each in found}
     newest = opened[found[0].name]
@@ -105,9 +108,42 @@ def merge_backups(
         )
     used = {name: each for name, each in current.items() if _restores(each) == _restores(newest)}
     merged = MemberRecords(record for each in used.values() for record in each.records)
+    former = {
+        name: each for name, each in opened.items() if name not in current and _restores(each) == _restores(newest)
+    }
+    if are_chosen:
+        merge(merged.facts, _further_keys(former.values(), merged))
+        used |= former
+    else:
+        _check_suspended(former.values(), merged)
     records = [record for record in merged.facts.values() if not is_deleted(record, merged.get)]
     masking_keys = max((each.masking_keys for each in used.values()), key=len)  # They are only ever added.
     return replace(newest, records=records, masking_keys=masking_keys), list(used)
+
+
+def _further_keys(backups: Iterable[OpenBackup], known: MemberRecords) -> list[Fact]:
+    """Returns the records of the undeleted keys that `known` lacks, and of any unknown members that signed them."""
+    theirs = MemberRecords(record for each in backups for record in each.records)
+    keys = new_keys(
+        [each for each in theirs.facts.values() if known.lacks(each) and not is_deleted(each, theirs.get)], known.get
+    )
+    signers = {(FactKind.MEMBER, record.origin.encode()) for record in keys} - known.facts.keys()
+    return [*keys, *(theirs.facts[name] for name in sorted(signers))]
+
+
+def _check_suspended(of_removed: Iterable[OpenBackup], known: MemberRecords) -> None:
+    """Raises `BackupInvalid` if a key is only in the backups of members that were removed while they were down."""
+    # Rule H4: nobody has compared such a member with the others, so leaving its backup out may lose a key. But it may
+    # also be compromised, so its keys don't spread unless the officer says so.
+    suspended = {name for (kind, name), each in known.facts.items() if kind is FactKind.MEMBER and is_suspension(each)}
+    backups = {each.file.header.member.name: each for each in of_removed if each.file.header.member.name in suspended}
+    further = MemberRecords(_further_keys(backups.values(), known))
+    if keys := [describe_key(record, further.get) for record in further.facts.values() if has_key(record)]:
+        raise BackupInvalid(
+            f"the suspended members {b', '.join(sorted(backups)).decode()} have backed up keys that the others lack "
+            f"({len(keys):,}, such as {'; '.join(keys[:KEYS_NAMED_MAX])}). To restore those too, name every member "
+            "with --member. To lose them, name only the others"
+        )
 
 
 def _restores(backup: OpenBackup) -> set[bytes]:

@@ -6,7 +6,7 @@ from typing import Final
 from keycluster.cluster.wire.hsm_applications import ContentType
 from keycluster.cluster.wire.hsm_facts import CryptoUserFact, Fact, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import Counted
-from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, is_kmip_object
+from keycluster.node.hsm.facts import KMIP_KEY, is_destroyed_kmip_object, is_kmip_object
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -48,7 +48,7 @@ def _count(state: ReplicatedState) -> dict[str, int]:
             counts[Counted.SHARES] += sum(share.is_shared for share in stored.shares.values())
     for record in store.of(FactKind.OBJECT):
         if is_kmip_object(record):
-            counts[Counted.KMIP_OBJECTS] += record.version < KMIP_DESTRUCTION_STEP and not store.is_withheld(record)
+            counts[Counted.KMIP_OBJECTS] += not is_destroyed_kmip_object(record) and not store.is_withheld(record)
         counts[Counted.CREDENTIALS] += record.name.startswith(RECORD_PREFIX)
     counts[Counted.CRYPTO_USERS] = sum(_is_user(store, each, CryptoUserFact) for each in store.of(FactKind.CRYPTO_USER))
     counts[Counted.SERVICE_USERS] = sum(_is_user(store, each, UserFact) for each in store.of(FactKind.USER))

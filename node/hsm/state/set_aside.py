@@ -85,7 +85,7 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
     if keep:
-        keys = new_keys(state.store.set_aside.values(), state)
+        keys = new_keys(state.store.set_aside.values(), state.store.get)
         result = await state.learn([_signed_again(record, state) for record in keys])
         if failures := result.refused + result.postponed:
             raise HsmRefusal(HsmCode.NOT_READY, f"a key that was set aside can't be kept: {failures[0]}")
@@ -93,9 +93,9 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     await state.forget_set_aside(settled)
 
 
-def new_keys(records: Collection[Fact], state: ReplicatedState) -> list[Fact]:
-    """Returns the records of the keys that this member lacks, with the restrictions of the KMIP objects among them."""
-    keys = [record for record in records if is_new_key(record, state.store.get)]
+def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
+    """Returns the records of the keys that `lookup` doesn't find, with the restrictions of any KMIP objects."""
+    keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}
     return [*(record for record in records if restricted_name(record, FactKind.OBJECT) in names), *keys]
 

@@ -60,7 +60,9 @@ class BackedUp:
     async def restorable(self, *members):
         found = for_last_recovery_key(await newest_backups(self.store, members=members))
         contents = {id(each.file): each.content for each in found}
-        merged, _ = merge_backups(found, lambda file: opened_backup(self.hsm, contents[id(file)]))
+        merged, _ = merge_backups(
+            found, lambda file: opened_backup(self.hsm, contents[id(file)]), are_chosen=bool(members)
+        )
         return {record.name[:16] for record in merged.records if record.kind is FactKind.KEY}
 
 
@@ -272,3 +274,37 @@ async def test_new_material_encrypts_once_a_backup_and_every_member_have_it(tmp_
         async with hsm.link(0, identity=hsm.new_client("region")) as link:
             for each in ciphertexts:
                 assert (await link.ask(Decrypt(KEY, each, b""), Content)).content == b"data"
+
+
+@pytest.mark.virtual_time
+async def test_a_restore_asks_about_the_keys_that_only_suspended_members_have_backed_up(tmp_path):
+    async with backed_up(tmp_path, "abc") as site:
+        hsm, later = site.hsm, b"l" * 16
+        await hsm.stop(2)
+        await site.ask(MakeKey(OTHER))
+        await trio.sleep(MINUTE_S)
+        for place in (0, 1):
+            await hsm.stop(place)
+        await hsm.start(2)
+        for node in ("hsm-a", "hsm-b"):
+            await hsm.officer.remove(node)
+        await hsm.add("d")
+        await hsm.until_all_serve()
+        await site.ask(MakeKey(later), place=2)
+        await trio.sleep(MINUTE_S)
+        with pytest.raises(BackupInvalid, match=f"hsm-a, hsm-b have backed up .* key {OTHER.hex()}"):
+            await site.restorable()
+        assert await site.restorable("hsm-c", "hsm-d") == {KEY, later}
+        assert await site.restorable("hsm-a", "hsm-c") == {KEY, OTHER, later}
+
+
+@pytest.mark.virtual_time
+async def test_a_partition_after_a_rotation_gives_each_key_one_new_material(tmp_path):
+    async with backed_up(tmp_path, "abc") as site:
+        await rotate(site.hsm)
+        for place in (0, 1):
+            await site.hsm.cut(place, 2)
+        await trio.sleep(MINUTE_S)
+        site.hsm.cuts.clear()
+        await trio.sleep(MINUTE_S)
+        assert {len(node.sharing.keys[KEY]) for node in site.hsm.running.values()} == {2}

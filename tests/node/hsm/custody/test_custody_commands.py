@@ -444,3 +444,16 @@ async def test_automatic_backups_in_a_directory(hsm, tmp_path):
         assert "every key is in a backup" in await hsm(f"backup status {TENANT}")
         await cluster.stop(1)
         assert "every key" not in await hsm(f"backup status {TENANT}")
+
+
+async def test_a_restore_generates_its_files_and_repeats_a_revocation_despite_fast_clocks(hsm, tmp_path):
+    async with hsm_cluster(tmp_path) as cluster:
+        create_tenant_directory(cluster)
+        cluster.clock_errors_s.update({"hsm-a": 7_200, "hsm-b": 7_200})
+        await hsm(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")
+        await hsm(f"backup enable {tmp_path}/store {TENANT}")
+        shutil.copytree("store", "earlier")
+        await hsm(f"service-user delete kmsuser {TENANT}")
+    shares = "--shares-file shares/share-1.txt --shares-file shares/share-2.txt"
+    member = f"--config new.toml --node hsm-n --az a --address {free_address()} --seal key-file"
+    assert "the user kmsuser is locked" in await hsm(f"restore earlier {member} {shares} {TENANT}")
