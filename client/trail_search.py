@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Final
 
 import anyio
@@ -22,6 +23,7 @@ from keycluster.cluster.wire.trail import (
 EVENTS_PER_CALL: Final = 200
 EXTENDED_FILTERS_VERSION: Final = 2
 CUSTODY_VERSION: Final = 3
+ORIGINS_VERSION: Final = 3
 """The first values of `search_version` with each ability."""
 
 
@@ -37,6 +39,10 @@ class SearchResult:
     """A node that returned a page without extending the filters, because it runs an older release."""
     node_without_custody: str = ""
     """A node that returned a page, and whose release doesn't add the region's custody changes for an operator."""
+    node_without_origins: str = ""
+    """A node that returned a page of a search for a caller, and whose release ignores the origins of sessions."""
+    end_time: float | None = None
+    """The end of the period that was searched."""
 
     def add(self, page: LookupEventsResponse) -> None:
         self.events += page.events
@@ -54,6 +60,11 @@ class SearchResult:
                 f"Node {self.older_node} runs an older release, which matches filters literally. Other calls with an "
                 "alias's key, a caller's sessions and its calls under other names are missing."
             )
+        elif self.node_without_origins:
+            omissions.append(
+                f"Node {self.node_without_origins} runs an older release, which follows only an access key's sessions. "
+                "Calls in other callers' role sessions are missing."
+            )
         if self.last.own_files_only:
             omissions.append(
                 f"Calls at other nodes are missing: node {self.last.node} reads only the audit files on its own disk. "
@@ -64,6 +75,24 @@ class SearchResult:
                 f"Damaged files were skipped: {self.unreadable_files:,}. A verification of the trail names them."
             )
         return omissions
+
+    @property
+    def completeness(self) -> str:
+        """Says up to when the search is complete. Show it with every result, after the `omissions`."""
+        until = self.last.complete_until
+        if until is None:
+            why = "" if self.last.own_files_only else " until the region's upgrade is complete"
+            return f"Calls that nodes haven't delivered yet are missing. How far they have delivered is unknown{why}."
+        if self.last.next_token is not None:  # The pages that weren't fetched may have further omissions.
+            start = "Records are delivered"
+        else:
+            start = "Otherwise complete" if self.omissions else "Complete"
+        if self.end_time is not None and self.end_time < until:
+            return f"{start} for the whole period."
+        return (
+            f"{start} until {datetime.fromtimestamp(until, UTC):%Y-%m-%d %H:%M:%S} UTC. Later calls may be missing: "
+            f"node {self.last.slowest_node} has confirmed no later delivery."
+        )
 
 
 async def search_trail(
@@ -79,7 +108,8 @@ async def search_trail(
     `client_at` gets the node of the previous page, or "". `on_page` may remove the events that it has dealt with.
     Raises UnsupportedOperationException if a node of an older release has ignored a part of the request.
     """
-    result, deadline, token = SearchResult(), anyio.current_time() + seconds, request.next_token
+    result = SearchResult(end_time=request.end_time)
+    deadline, token = anyio.current_time() + seconds, request.next_token
     while True:
         paging = {"max_results": int(min(EVENTS_PER_CALL, count)), "next_token": token}
         page = await client_at(result.last.node).lookup_events(**asdict(request) | paging)
@@ -87,6 +117,9 @@ async def search_trail(
             result.node_without_custody = page.node
             if request.custody_only:
                 raise _unsupported(page, "search for custody changes")
+        needs_origins = request.principal and not request.principal.upper().startswith(("AKIA", "ASIA"))
+        if page.search_version < ORIGINS_VERSION and needs_origins and not request.own_calls_only:
+            result.node_without_origins = page.node
         if page.search_version < EXTENDED_FILTERS_VERSION:
             page = _from_older_node(page, request)
             if "alias/" in (request.key or "").lower() or (request.principal and not request.own_calls_only):
@@ -127,6 +160,8 @@ class CallerTotal:
     last_time: float
     errors: int = 0
     operations: Counter[str] = field(default_factory=Counter)
+    started_by: set[str] = field(default_factory=set)
+    """If the principal is a session: the first caller in each chain that led to it."""
 
     @property
     def events(self) -> int:
@@ -140,6 +175,7 @@ def by_caller(groups: Iterable[CallerEvents]) -> list[CallerTotal]:
         principal, last_time = group.latest.principal or "", group.latest.event_time
         total = totals.setdefault(principal, CallerTotal(principal, group.first_time, last_time))
         total.first_time, total.last_time = min(total.first_time, group.first_time), max(total.last_time, last_time)
+        total.started_by.update(group.latest.session_origin[:1])
         total.errors += group.errors
         total.operations[group.latest.operation or group.latest.event_name] += group.events
     return sorted(totals.values(), key=lambda total: (-total.events, total.principal))

@@ -633,6 +633,16 @@ RECOVERY_KEY_HISTORY: Final = Feature(
     details="table 49, and the last two fields of SetRecoveryKey",
     fix="rejection of a recovery key that only has the name of an earlier one",
 )
+SESSION_ORIGINS: Final = Feature(
+    since=5,
+    summary="A session's audit records name the callers that it descends from.",
+    details="the last field of a spooled record's session",
+)
+DELIVERY_REPORTS: Final = Feature(
+    since=5,
+    summary="Nodes report up to when their audit records are delivered, so that a search can say how complete it is.",
+    details="command 88, and the last four fields of a row in table 65",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

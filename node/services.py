@@ -19,6 +19,7 @@ from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.archive.status import ArchiverCondition
 from keycluster.node.audit.delivery import Delivery
+from keycluster.node.audit.delivery_reports import DeliveryReporter
 from keycluster.node.audit.digests.newest import NewestDigest
 from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.digests.signing_key import DigestKey
@@ -151,6 +152,13 @@ class NodeServices:
             members=lambda: len(list(load_members(consensus.view))),
         )
         self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
+        self._delivery_reports = DeliveryReporter(
+            node=config.node,
+            consensus=consensus,
+            journal=self._changes.journal,
+            segments=self.delivery.undelivered,
+            every_s=config.audit.deliver_seconds,
+        )
         self._guard = SpoolMonitor(node=config.node, consensus=consensus, room=server.room)
         self._backups = BackupProducer(
             region=config.region,
@@ -270,6 +278,7 @@ class NodeServices:
             ActorSpec("audit signer", self.signer.run, OnFailure.RESTART),
             ActorSpec("audit drain", self.drain.run, OnFailure.RESTART),
             ActorSpec("audit incidents", self._incidents.run, OnFailure.RESTART),
+            ActorSpec("audit delivery reports", self._delivery_reports.run, OnFailure.RESTART),
             ActorSpec("audit lookup", self._lookup.run, OnFailure.RESTART),
             ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),

@@ -34,8 +34,8 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     key: FilterText | None = None
     """A key id or ARN, or an alias, which stands for every key that it points to or has pointed to."""
     principal: FilterText | None = None
-    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, or an ARN. An
-    access key includes the sessions that it started, and a user its other names."""
+    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, an ARN, or
+    `web-identity/SUBJECT`. A caller includes the sessions that descend from it, and a user its other names."""
     own_calls_only: bool | None = None
     """Leaves out those sessions and names."""
     resource: FilterText | None = None
@@ -97,6 +97,9 @@ class TrailEvent(Shape, frozen=True, kw_only=True):
     source_address: str | None = None
     alias: str | None = None
     """The alias that the call named, or else one that `key` has now."""
+    session_origin: tuple[str, ...] = ()
+    """The callers that the caller's session descends from, oldest first: ARNs of the account's users and roles, other
+    accounts' ids, and `web-identity/SUBJECT`."""
 
 
 class CallerEvents(Shape, frozen=True, kw_only=True):
@@ -146,7 +149,12 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     search_version: int = 1
     """A node with version 1, of release 0.3.0, ignores `resource`, `writes_only`, `hide_console_reads` and
     `group_by_caller`, extends no filter, and reports no omissions. One with version 2 ignores `custody_only`, and
-    searches only an operator's own account."""
+    searches only an operator's own account. It also ignores sessions' origins and undelivered records."""
+    complete_until: UnixSeconds | None = None
+    """All nodes had delivered their records from before this time when the search began, apart from `omissions`.
+    Absent if that is unknown: before region version 5, and with `own_files_only`."""
+    slowest_node: str | None = None
+    """The node whose deliveries limit `complete_until`."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):

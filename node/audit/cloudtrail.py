@@ -36,7 +36,7 @@ from keycluster.node.audit.record import (
     REFUSALS,
     AuditRecord,
 )
-from keycluster.node.audit.user_identity import user_identity
+from keycluster.node.audit.user_identity import session_origin, user_identity
 from keycluster.node.audit.version_1_operations import VERSION_1_OPERATIONS
 
 EVENT_VERSION: Final = "1.11"
@@ -276,6 +276,8 @@ def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) ->
         ours["repeatOf"] = uuid_text(record.repeat_of)
     if record.unique_ids:
         ours["uniqueIds"] = [{"arn": arn, "id": unique_id} for arn, unique_id in record.unique_ids]
+    if origin := session_origin(record):
+        ours["sessionOrigin"] = origin
     if record.denial is not None:
         fields = msgspec.structs.asdict(record.denial)
         ours["denial"] = {_camel(name): value for name, value in fields.items() if value and name != "account"}

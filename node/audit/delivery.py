@@ -187,6 +187,11 @@ class Delivery:
         """The reason why the last delivery attempt failed, or None if it succeeded."""
         return self._trouble
 
+    async def undelivered(self) -> list[str]:
+        """Returns the names of the segments in all the node's spools, open ones included. Raises OSError."""
+        names = await self._disk.run(partial(self._disk.list, self._folder))
+        return [name for name in names if parse_segment_name(name) is not None]
+
     async def count_records(self) -> int:
         """Counts the records in all the node's spools, by reading every segment. Raises OSError."""
 

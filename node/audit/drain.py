@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from keycluster.cluster import features
-from keycluster.cluster.schema.audit.spools import ReportSpool, SpoolRecord, load_spool
+from keycluster.cluster.schema.audit.spools import ReportSpool, load_spool
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRole, load_members
 from keycluster.cluster.schema.region.records import region_version
@@ -62,7 +62,9 @@ class SpoolDrain:
         first."""
         self._is_draining = stop.is_set()
         self._stale.ring()
-        return await self._until(lambda: load_spool(self._consensus.view, self._node) == SpoolRecord(), stop)
+        return await self._until(
+            lambda: not (self.is_requested or load_spool(self._consensus.view, self._node).is_drained), stop
+        )
 
     async def _until(self, condition: Callable[[], bool], stop: trio.Event) -> bool:
         async def watch() -> None:

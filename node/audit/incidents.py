@@ -19,6 +19,7 @@ from keycluster.cluster.schema.audit.spools import (
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.audit.journal import EVENT_ID_BYTES
 from keycluster.cluster.types import AccountId, NodeId
+from keycluster.node.audit.completeness import delivered_until
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.content import FORK, GAP, iso_time
 from keycluster.node.audit.digests.signer import TrailSigner
@@ -74,6 +75,8 @@ class IncidentRecorder:
             event = sha256(_LABEL + incident_row(incident)).digest()[:EVENT_ID_BYTES]
             if incident.kind is IncidentKind.GAP:
                 name, shown = GAP, {"NodeId": incident.node, "RemovedAt": iso_time(incident.time)}
+                if until := delivered_until(self._consensus.view, NodeId(incident.node)):
+                    shown["DeliveredUntil"] = iso_time(until)
             else:
                 name, shown = FORK, {"RestoredAt": iso_time(incident.time)}
             self._trail.note_region_event(name, event=event, time=now, shown=shown)

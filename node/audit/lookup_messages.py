@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse
+from keycluster.node.audit.gaps import Gap
 
 HELPER: Final = "keycluster.node.audit_tools.lookup.process"
 KEYS_PER_PART: Final = 500
@@ -20,6 +21,14 @@ VERIFICATION: Final = "verification"
 
 class Message(Struct, frozen=True, tag=True, array_like=True):
     """The base class of the members of tagged unions."""
+
+
+class Completeness(Struct, frozen=True, array_like=True):
+    """The replicated state's knowledge of undelivered and lost records (`completeness.py`)."""
+
+    slowest: tuple[int, str] | None = None
+    """The Unix time before which all members' records are delivered, and the member that is furthest behind."""
+    gaps: tuple[Gap, ...] = ()
 
 
 class Search(Message, frozen=True):
@@ -44,6 +53,9 @@ class Search(Message, frozen=True):
     """The time before which operators' custody changes weren't copied to the region's trail. It may be infinite."""
     is_scoped: bool = False
     """Whether the caller's scope has limited the search to custody changes, although it didn't ask for that."""
+    was_always_valid: bool = False
+    """Whether `principal` is one of the account's long-term access keys, and has never been deactivated."""
+    completeness: Completeness = Completeness()
 
 
 class CountUsage(Message, frozen=True):

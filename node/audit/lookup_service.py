@@ -172,6 +172,8 @@ class TrailLookup:
             raise OperationNotPermittedException(OWN_FILES_TEXT)
         if search.previous_node not in ("", node):  # Retryable, so the client fails over until it reaches that node.
             raise KMSInternalException(f"This search continues only at node {search.previous_node}.")
+        if own_files_only:  # The other nodes' reports are about files that this node can't read.
+            search = replace(search, completeness=replace(search.completeness, slowest=None))
         result, arrived = PendingReply[Reply](), trio.current_time()
         async with self._lock(search.account, "search"):  # With one search of each in the queue, accounts alternate.
             await self._send_search.send((search, arrived, result))

@@ -48,6 +48,20 @@ class RequestOrigin(Struct, frozen=True, array_like=True):
     cipher: str = ""
 
 
+class EarlierCaller(Struct, frozen=True, array_like=True):
+    """A caller that a session descends from (`session_origins.py`)."""
+
+    known_to: str
+    """The only account whose records may show it."""
+    type: str
+    """`IAMUser`, `Role`, `AWSAccount` or `WebIdentityUser`; or `Unknown` if the state no longer has the caller."""
+    name: str = ""
+    """An ARN, an account id, or a token's subject."""
+    identity: str = ""
+    """A user's or role's unique id, or a token's issuer."""
+    access_key_id: str = ""
+
+
 class RoleSession(Struct, frozen=True, array_like=True):
     """The start of a session, and the role from which it gets its permissions."""
 
@@ -56,6 +70,8 @@ class RoleSession(Struct, frozen=True, array_like=True):
     begun: ClusterTime
     issuer: str = ""
     """Issuer of the identity token with which the role was assumed, if any."""
+    origin: tuple[EarlierCaller, ...] = ()
+    """Oldest first. Empty before region version 5."""
 
 
 class RecordedCaller(Struct, frozen=True, array_like=True):

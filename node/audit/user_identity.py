@@ -19,7 +19,7 @@ from keycluster.cluster.policies import LINKED_PATH
 from keycluster.cluster.schema.iam.identities import IdentityKind
 from keycluster.cluster.schema.iam.issuers import issuer_arn
 from keycluster.cluster.types import SECOND, AccountId
-from keycluster.node.audit.record import AuditRecord, RecordedCaller, RoleSession
+from keycluster.node.audit.record import AuditRecord, EarlierCaller, RecordedCaller, RoleSession
 
 _PARTITION = "aws"
 
@@ -44,6 +44,25 @@ def user_identity(record: AuditRecord) -> dict[str, Any]:
         session = {} if caller.session is None else {"sessionContext": {"attributes": _attributes(caller.session)}}
         return {"type": "IAMUser", **known, "userName": caller.principal.rpartition("/")[2], **session}
     return {"type": "AssumedRole", **known, **_of_role(caller, account)}
+
+
+def session_origin(record: AuditRecord) -> list[dict[str, str]]:
+    """Returns the callers that the caller's session descends from, as far as the record's account may know them."""
+    if record.caller is None or record.caller.session is None:
+        return []
+    return [_earlier(one) for one in record.caller.session.origin if one.known_to == record.account]
+
+
+def _earlier(caller: EarlierCaller) -> dict[str, str]:
+    if caller.type == "WebIdentityUser":
+        provider = issuer_arn(_PARTITION, AccountId(caller.known_to), caller.identity)
+        return {"type": caller.type, "userName": caller.name, "identityProvider": provider}
+    if caller.type == "AWSAccount":
+        return {"type": caller.type, "accountId": caller.name}
+    if caller.type == "Unknown":
+        return {"type": caller.type}
+    key = {"accessKeyId": caller.access_key_id} if caller.access_key_id else {}
+    return {"type": caller.type, "accountId": caller.known_to, "arn": caller.name, "principalId": caller.identity} | key
 
 
 def _principal_id(caller: RecordedCaller) -> str:

@@ -68,14 +68,14 @@ class WriteAuditor:
         recorded, self._recorded = self._recorded, set()
         if region_version(self._consensus.view) < features.AUDIT_JOURNAL.since:
             return
-        sizes, now = await self._find(), trio.current_time()
+        sizes, now = await self.journal(), trio.current_time()
         self._seen_at = {event: self._seen_at.get(event, now) for event in sizes}
         done = [event for event in sizes if event in recorded]  # An operator call may not have written anything.
         if await self._report(done, sizes):
             late = now - STAND_IN_AFTER_S
             await self._stand_in((event for event, seen_at in self._seen_at.items() if seen_at <= late), sizes)
 
-    async def _find(self) -> dict[bytes, int]:
+    async def journal(self) -> dict[bytes, int]:
         """Returns the size of each journal entry, by event id."""
         sizes: dict[bytes, int] = {}
         after: bytes | None = None

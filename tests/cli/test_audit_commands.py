@@ -44,7 +44,7 @@ def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -
         f"2025-12-05T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
         f"2025-12-04T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
     ]
-    assert said == "keycluster: there are more than 2 records; see --limit\n"
+    assert said.startswith("keycluster: there are more than 2 records; see --limit\nkeycluster: The searched files end")
     assert run("audit", "query", trail, "--refused") == 0
     printed, said = capsys.readouterr()
     assert [line.isprintable() for line in printed.splitlines()] == [True, True]
@@ -91,7 +91,7 @@ def test_json_on_a_terminal_commands_it_nothing(trail: Path) -> None:
     done = subprocess.run(command, stdout=terminal, stderr=subprocess.PIPE, check=False, timeout=60)
     os.close(terminal)
     printed = os.read(screen, 100_000).decode().strip()
-    assert (done.returncode, done.stderr) == (0, b"")
+    assert (done.returncode, done.stderr.count(b"\n")) == (0, 1)
     assert printed.isprintable()
     assert json.loads(printed)["requestParameters"]["keyId"] == NASTY
 
@@ -104,7 +104,7 @@ def test_a_damaged_file_is_named(trail: Path, tmp_path: Path, capsys: pytest.Cap
         assert run("audit", "query", trail, *form) == 1
         printed, said = capsys.readouterr()
         assert printed.count("2025-12-05T10:00:00Z") == 1
-        assert said.count("\n") == 1
+        assert said.count("\n") == 2
         assert f"{path}: its end is missing" in said
     for form in ([], ["--json"], ["--csv"]):
         assert run("usage", trail, "--account", ACCOUNT, "--month", "2025-12", *form) == 1

@@ -9,8 +9,9 @@ from keycluster.client.trail_search import by_caller
 from keycluster.node.audit_tools.lookup import pages
 from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.untraced import UNTRACED_TEXT
 from tests.support.node.audit_tools.lookup.searches import all_pages, summarised
-from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn, moment
+from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, moment
 from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
 
 KEY, SPARE = (arn(f"{digit * 8}-12ab-34cd-56ef-1234567890ab") for digit in "12")
@@ -52,11 +53,10 @@ def query(capsys, *words):
         ({"principal": "user/partner"}, "that account's id", True),
         ({"principal": UNUSED}, "that account's id", False),
         ({"principal": "root"}, "that account's id", False),
-        (
-            {"principal": "user/alice"},
-            f"missing: 1 sessions, at any time. Search for the access keys that started them: {ALICES}",
-            True,
-        ),
+        ({"principal": "user/alice"}, "are included: 1.", True),
+        ({"principal": ACCESS_KEY}, f"a search of their own: {UNUSED}.", True),
+        ({"principal": ALICES}, "created access keys", False),
+        ({"resource": "user/alice", "operation": "TagUser"}, "DeactivateAccessKey", False),
         ({"principal": ALICES}, "role sessions", False),
         ({"principal": ALICES}, "after its deactivation", True),
         ({"principal": ALICES}, "up to 7.", True),
@@ -65,7 +65,7 @@ def query(capsys, *words):
         ({"key": KEY}, "up to 7.", True),
         ({"key": SPARE}, "up to 7.", True),
         ({"operation": "Encrypt", "result": "AccessDenied"}, "up to 30.", True),
-        ({"operation": "Encrypt", "principal": OTHER}, "up to 30.", True),
+        ({"operation": "Encrypt", "principal": OTHER}, "up to 37.", True),
         ({"end_time": "2025-12-03T10:00:00"}, "up to 30.", True),
         ({"end_time": "2025-12-03T09:00:00"}, "only counted", False),
         ({}, "only counted", False),
@@ -111,3 +111,40 @@ def test_files_say_where_the_trail_starts(trail, capsys, since, until, is_said):
 def test_contradicting_results_keep_their_released_status(trail, capsys, option):
     printed, said = query(capsys, trail, "--succeeded", option)
     assert (printed, "has no error" in said) == ("", True)
+
+
+@pytest.mark.parametrize(
+    ("origin", "fields", "count", "is_said"),
+    [
+        ([GUEST], {"principal": OTHER}, 1, False),
+        ([GUEST], {"principal": OTHER, "own_calls_only": True}, 0, False),
+        ([GUEST], {"principal": "role/hop"}, 0, False),
+        ([{"type": "Role", "arn": f"arn:aws:iam::{ACCOUNT}:role/team/hop"}], {"principal": "role/hop"}, 1, False),
+        ([{"type": "WebIdentityUser", "userName": "pod"}], {"principal": "web-identity/pod"}, 1, False),
+        ([{"type": "Unknown"}, GUEST], {"principal": "web-identity/pod"}, 0, True),
+        (None, {"principal": OTHER}, 0, True),
+        (None, {"principal": OTHER, "key": SPARE}, 0, False),
+        (None, {"principal": "role/reader"}, 1, False),
+        (None, {"principal": "root"}, 0, False),
+    ],
+)
+def test_a_session_is_found_by_its_origin_or_reported(tmp_path, capsys, *, origin, fields, count, is_said):
+    who = {"type": "AssumedRole", "accountId": ACCOUNT, "arn": f"arn:aws:sts::{ACCOUNT}:assumed-role/reader/s"}
+    chain = origin and {"sessionOrigin": origin}
+    write_files(tmp_path, event("2025-12-02", "Decrypt", userIdentity=who, resources=on_key(KEY), chain=chain))
+    options = [
+        "--no-sessions" if value is True else f"--{OPTIONS.get(name, name)}={value}" for name, value in fields.items()
+    ]
+    printed, said = query(capsys, tmp_path, *options)
+    assert (len(printed.splitlines()), UNTRACED_TEXT in said) == (count, is_said)
+    for summaries in (Summaries(), summarised(DirectorySource(tmp_path))):
+        [page] = all_pages(DirectorySource(tmp_path), summaries, **fields)
+        assert (len(page.events), UNTRACED_TEXT in page.omissions) == (count, is_said)
+
+
+@pytest.mark.parametrize(("day", "is_said"), [(1, False), (2, True), (4, True), (5, False)])
+def test_files_report_a_recorded_gap_in_the_period(trail, capsys, day, is_said):
+    gap = {"nodeId": "n2", "deliveredUntil": "2025-12-02T10:00:00Z", "removedAt": "2025-12-04T10:00:00Z"}
+    write_files(trail, event("2025-12-04T10:00:01", "AuditTrailGap", account="0" * 12, responseElements=gap))
+    said = query(capsys, trail, "--key", KEY, f"--since=2025-12-0{day}", f"--until=2025-12-0{day}").err
+    assert ("incomplete: Calls at node n2" in said) == is_said

@@ -36,6 +36,7 @@ OTHER_VERSIONS = {
     "node/api/login.py": ["hello.version"],
     "node/audit/cloudtrail.py": ["record.version", "version"],
     "node/audit/user_identity.py": ["record.version"],
+    "node/operations/handlers/audit/lookup.py": ["key.version"],
     "node/audit_tools/lookup/summaries.py": ["file.newest"],
     "node/hsm/applications/restrictions.py": ["version"],
     "node/hsm/kmip/ciphers.py": ["GCM_SINCE", "call.version"],

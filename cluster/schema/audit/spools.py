@@ -1,8 +1,8 @@
-"""Rows and commands that track whether a departing node has delivered all of its audit records."""
+"""Rows and commands that track how far each node has delivered its audit records."""
 
 from collections.abc import Iterator
 from enum import IntEnum
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
@@ -11,6 +11,7 @@ from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import SCAN_ROWS, Record, StateReader, Table, decode_record, load
 from keycluster.cluster.schema.region.members import member_row
 from keycluster.cluster.types import ClusterTime, NodeId
+from keycluster.cluster.versions import Since
 
 
 class SpoolRecord(Record, frozen=True):
@@ -18,6 +19,10 @@ class SpoolRecord(Record, frozen=True):
 
     must_drain: bool = False  # The leader is about to remove the node, which therefore doesn't serve.
     is_drained: bool = False  # The node doesn't serve, and has delivered and announced all of its records.
+    delivered_until: Annotated[ClusterTime, Since(5)] = ClusterTime(0)  # These three are the last `ReportDelivery`.
+    era: Annotated[int, Since(5)] = 0
+    deliver_seconds: Annotated[int, Since(5)] = 0
+    lost_at: Annotated[ClusterTime, Since(5)] = ClusterTime(0)  # The time at which the node was removed undrained.
 
 
 class IncidentKind(IntEnum):
@@ -59,6 +64,17 @@ class ForgetIncident(Body, frozen=True, tag=87):
     incident: IncidentRecord
 
 
+class ReportDelivery(Body, frozen=True, tag=88):
+    """A node reports that the audit store has all of its records from before `until`."""
+
+    since: ClassVar[int] = features.DELIVERY_REPORTS.since
+
+    node: NodeId
+    until: ClusterTime
+    era: int  # The era of cluster time in which the node measured `until`.
+    deliver_seconds: int  # The node's setting, which determines when its next report is overdue.
+
+
 def load_spool(state: StateReader, node: NodeId) -> SpoolRecord:
     return load(state, Table.AUDIT_SPOOLS, member_row(node), SpoolRecord) or SpoolRecord()
 
@@ -93,5 +109,6 @@ DECLARATIONS: Final = (
     ),
     unaudited_internal(RequestDrain, grows=False, cost=size_only),
     unaudited_internal(ReportSpool, grows=False, cost=size_only),
+    unaudited_internal(ReportDelivery, grows=False, cost=size_only),
     unaudited_internal(ForgetIncident, grows=False, cost=size_only),
 )

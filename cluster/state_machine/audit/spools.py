@@ -9,6 +9,7 @@ from keycluster.cluster.schema.audit.spools import (
     ForgetIncident,
     IncidentKind,
     IncidentRecord,
+    ReportDelivery,
     ReportSpool,
     RequestDrain,
     incident_row,
@@ -20,7 +21,7 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, load_member, member_row
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.cluster.wire.errors import ConflictException, NotFoundException, ValidationException
 
 
@@ -33,11 +34,23 @@ def request_drain(transition: Transition, body: RequestDrain) -> None:
 
 
 def report_spool(transition: Transition, body: ReportSpool) -> None:
-    member = load_member(transition.state, body.node)
+    _update_spool(transition.state, body.node, is_drained=body.is_drained)
+
+
+def report_delivery(transition: Transition, body: ReportDelivery) -> None:
+    if not all(0 <= number <= TIME_MAX for number in (body.until, body.era, body.deliver_seconds)):
+        raise ValidationException("The command's delivery report is malformed")
+    until = min(body.until, transition.now)
+    _update_spool(
+        transition.state, body.node, delivered_until=until, era=body.era, deliver_seconds=body.deliver_seconds
+    )
+
+
+def _update_spool(state: StateWriter, node: NodeId, **fields: int) -> None:
+    member = load_member(state, node)
     if member is None or member.state is MemberState.REMOVED:
-        raise NotFoundException(f"There is no node {body.node}")
-    spool = replace(load_spool(transition.state, body.node), is_drained=body.is_drained)
-    store(transition.state, Table.AUDIT_SPOOLS, member_row(body.node), spool)
+        raise NotFoundException(f"There is no node {node}")
+    store(state, Table.AUDIT_SPOOLS, member_row(node), replace(load_spool(state, node), **fields))
 
 
 def forget_incident(transition: Transition, body: ForgetIncident) -> None:
@@ -51,9 +64,11 @@ def note_removal(state: StateWriter, member: MemberRecord) -> None:
 
     A node that was never in Raft's membership has never served a request, so it leaves no gap.
     """
-    clock = load_clock(state)
-    if clock is not None and member.role is not None and not load_spool(state, member.node).is_drained:
+    clock, spool = load_clock(state), load_spool(state, member.node)
+    if clock is not None and member.role is not None and not spool.is_drained:
         _note(state, IncidentRecord(IncidentKind.GAP, clock.time, member.node))
+        if region_version(state) >= features.DELIVERY_REPORTS.since:
+            store(state, Table.AUDIT_SPOOLS, member_row(member.node), replace(spool, lost_at=clock.time))
 
 
 def note_confirmed_restore(state: StateWriter, restored: ClusterTime) -> None:
@@ -65,4 +80,9 @@ def _note(state: StateWriter, incident: IncidentRecord) -> None:
         store(state, Table.AUDIT_INCIDENTS, incident_row(incident), incident)
 
 
-HANDLERS: Final[Handlers] = {RequestDrain: request_drain, ReportSpool: report_spool, ForgetIncident: forget_incident}
+HANDLERS: Final[Handlers] = {
+    RequestDrain: request_drain,
+    ReportSpool: report_spool,
+    ReportDelivery: report_delivery,
+    ForgetIncident: forget_incident,
+}

@@ -48,13 +48,14 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--caller",
         type=word,
-        help="user/NAME, role/NAME, root, the ARN of one of these, an account, or an access key id. An access key id "
-        "also finds the sessions that it started and those chained from them, and a user its calls under other names",
+        help="user/NAME, role/NAME, root, the ARN of one of these, an account, an access key id, or "
+        "web-identity/SUBJECT. Also finds the sessions that the caller started and those chained from them, and a "
+        "user's calls under other names",
     )
     which.add_argument(
         "--no-sessions",
         action="store_true",
-        help="don't extend --caller to sessions and other names, which takes a scan of the whole trail",
+        help="don't extend --caller to sessions and other names, which can take a scan of the whole trail",
     )
     which.add_argument(
         "--resource",
@@ -193,11 +194,7 @@ def _notes(options: argparse.Namespace, outcome: "Outcome", limit: int | None, *
         yield f"the trail has no records before {_time(result.last.trail_start)[:10]}"
     if outcome.has_more:
         yield f"there are more than {limit:,} {'callers' if options.by_caller else 'records'}; see --limit"
-    if not options.places:
-        searched = (
-            "these are one region's custody changes" if options.custody else "this is the account's trail in one region"
-        )
-        yield f"{searched}, without the last minutes' calls that aren't delivered yet"
+    yield outcome.completeness
 
 
 def _record_printer() -> Callable[[bytes], None]:
@@ -221,8 +218,20 @@ def _harmless(text: str) -> str:
 
 
 def _print_events(events: "Sequence[TrailEvent]", output: Output) -> None:
-    columns = (*COLUMNS, "ALIAS") if any(event.alias for event in events) else COLUMNS
-    output.table(columns, [_row(event)[: len(columns)] for event in events], value=None)
+    _print_table(output, COLUMNS, ("ALIAS", "STARTED BY"), list(map(_row, events)), None)
+
+
+def _print_table(
+    output: Output, columns: Sequence[str], optional: Sequence[str], rows: list[list[str]], value: object
+) -> None:
+    """Leaves out the optional columns, which come last, if no row has a value in them."""
+    names = (*columns, *optional)
+    shown = [at for at, name in enumerate(names) if name in columns or any(row[at] != "-" for row in rows)]
+    output.table([names[at] for at in shown], [[row[at] for at in shown] for row in rows], value=value)
+
+
+def _without_arn(caller: str) -> str:
+    return caller.split(":", 5)[-1] if caller.startswith("arn:") else caller
 
 
 def _row(described: "TrailEvent") -> list[str]:
@@ -241,6 +250,7 @@ def _row(described: "TrailEvent") -> list[str]:
         event.source_address,
         event.error_code,
         described.alias or "",
+        " > ".join(map(_without_arn, described.session_origin)),
     ]
     return [_short(cell) or "-" for cell in cells]
 
@@ -254,6 +264,7 @@ def _print_callers(totals: "Sequence[CallerTotal]", output: Output) -> None:
             _time(total.first_time),
             _time(total.last_time),
             ", ".join(f"{name} {count:,}" for name, count in total.operations.most_common()),
+            _short(", ".join(map(_without_arn, sorted(total.started_by)))) or "-",
         ]
         for total in totals
     ]
@@ -265,10 +276,11 @@ def _print_callers(totals: "Sequence[CallerTotal]", output: Output) -> None:
             "first": _time(total.first_time),
             "last": _time(total.last_time),
             "operations": dict(total.operations),
+            "started_by": sorted(total.started_by),
         }
         for total in totals
     ]
-    output.table(CALLER_COLUMNS, rows, value=value)
+    _print_table(output, CALLER_COLUMNS, ("STARTED BY",), rows, value)
 
 
 def _time(unix_seconds: float) -> str:

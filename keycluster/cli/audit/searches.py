@@ -17,14 +17,17 @@ from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, r
 from keycluster.client.trail_search import SearchResult, search_trail
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse, TrailEvent
+from keycluster.node.audit.gaps import omissions_for
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
 from keycluster.node.audit_tools.reading.counted import CountedCalls
-from keycluster.node.audit_tools.reading.files import DATED, TrailFile, list_files
+from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, TrailFile, list_files
 from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name, short_name
 from keycluster.node.audit_tools.reading.links import ExtendedQuery, Links, needs_links
 from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
+from keycluster.node.audit_tools.reading.recorded_gaps import recorded_gaps
 from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, query_of
 from keycluster.node.audit_tools.reading.sources import ROOT
+from keycluster.node.audit_tools.reading.untraced import UntracedCalls
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -39,6 +42,8 @@ class Outcome(NamedTuple):
     """Whether the limit has cut the events short."""
     unreadable: dict[str, str]
     """The reason for each unreadable file, by location."""
+    completeness: str
+    """Says up to when the search is complete."""
 
 
 def search_files(
@@ -47,16 +52,25 @@ def search_files(
     """With `print_record`, records are passed to it as they are found, and aren't returned."""
     result, has_more, unreadable = SearchResult(), False, dict[str, str]()
     with open_sources(options.places) as sources:
-        extended = _extended(sources, query_of(request), unreadable, own_calls_only=bool(request.own_calls_only))
+        accounts = _accounts_in(sources)
+        extended = _extended(sources, query_of(request), unreadable, accounts)
         query = extended.query
         with listing() as listed:
             files = list_files(sources, period=query.period, listed=listed)
+            regions_own = list_files(sources, account=REGION_ACCOUNT, period=Period(query.period.begin, ALWAYS.end))
+        with readings(len(regions_own)) as reading:
+            gaps = omissions_for(request, recorded_gaps(regions_own, reading))
+        unreadable |= reading.unreadable
         start = None if request.start_time is None else _later_start(sources, files, query.period.begin)
-        counted = CountedCalls(query)
-        accounts = _accounts_in(sources) if query.custody else ()
+        counted, untraced = CountedCalls(query), UntracedCalls(query)
+
+        def note_omissions(file: TrailFile, content: bytes) -> None:
+            counted.add_file(file, content)
+            untraced.add_file(file, content)
+
         with readings(len(files), prints=print_record is not None) as reading:
             found = search(
-                files, query, newest_first=not options.oldest_first, reporter=reading, on_content=counted.add_file
+                files, query, newest_first=not options.oldest_first, reporter=reading, on_content=note_omissions
             )
             first = list(islice(found, 1))
             if not first and query.key:  # Only now: a rejected call's record may have any string as its key.
@@ -74,9 +88,16 @@ def search_files(
         extended.check_reach(accounts={file.account for file in files}, regions={file.region for file in files})
     if query.custody and REGION_ACCOUNT not in accounts:
         extended.omissions.append(f"The region's own trail, of account {REGION_ACCOUNT}, isn't among these files.")
-    omissions = (*extended.omissions, *counted.omissions)
+    omissions = (*extended.omissions, *untraced.omissions, *counted.omissions, *gaps)
     result.last = LookupEventsResponse(events=(), notes=tuple(extended.notes), omissions=omissions, trail_start=start)
-    return Outcome(result, has_more, unreadable | reading.unreadable)
+    return Outcome(result, has_more, unreadable | reading.unreadable, _completeness(files, accounts))
+
+
+def _completeness(files: Sequence[TrailFile], accounts: set[str]) -> str:
+    """An idle node leaves no files, just like one that can't deliver, so files can't prove that they are complete."""
+    end = f"The searched files end at {files[-1].newest:%Y-%m-%d %H:%M} UTC" if files else "No file covers this period"
+    gaps = "" if REGION_ACCOUNT in accounts else f", and gaps, which the trail of account {REGION_ACCOUNT} records"
+    return f"{end}. Not checked: whether every node's records are here{gaps}. A search without files checks that."
 
 
 def _accounts_in(sources: "Sequence[Source]") -> set[str]:
@@ -97,9 +118,11 @@ def _later_start(sources: "Sequence[Source]", in_period: Sequence[TrailFile], be
 
 
 def _extended(
-    sources: "Sequence[Source]", query: Query, unreadable: dict[str, str], *, own_calls_only: bool
+    sources: "Sequence[Source]", query: Query, unreadable: dict[str, str], accounts: set[str]
 ) -> ExtendedQuery:
-    if not needs_links(query, own_calls_only=own_calls_only):
+    # A session's origin doesn't name another account's role, but that account's trail has the link.
+    may_cross = "role/" in query.caller.lower() and not query.own_calls_only and len(accounts - {REGION_ACCOUNT}) > 1
+    if not needs_links(query) and not may_cross:
         return ExtendedQuery(query)
     with listing() as listed:
         files = list_files(sources, listed=listed)
@@ -107,7 +130,7 @@ def _extended(
     with readings(len(files)) as reading:
         links.read(files, reading)
     unreadable |= reading.unreadable
-    return links.extend(query, accounts={file.account for file in files}, own_calls_only=own_calls_only)
+    return links.extend(query, accounts={file.account for file in files})
 
 
 def _grouped(records: Iterable[MatchedRecord]) -> Iterable[CallerGroup]:
@@ -161,4 +184,4 @@ def search_region(
     if print_record is not None:
         for event in result.events:
             print_record(event.cloud_trail_event.encode())
-    return Outcome(result, len(events) > len(result.events), {})
+    return Outcome(result, len(events) > len(result.events), {}, result.completeness)

@@ -27,6 +27,7 @@ SECTION = Section("Audit", "/audit", icon="audit", order=40)
 
 FILTERS: Final = ("key", "principal", "resource", "operation", "result", "from", "to", "console", "view")
 RESULTS: Final = {"": "Any", "success": "Success", "error": "Any error", "AccessDenied": "Access denied"}
+KEY_USES: Final = ("encrypt", "decrypt", "reencrypt", "generatedatakey", "generatemac", "sign", "derivesharedsecret")
 ROWS: Final = 50
 EXPORT_MAX: Final = 10_000
 EXPORT_S: Final = 30.0
@@ -82,6 +83,12 @@ class Search:
     def hides_console_reads(self) -> bool:
         """A search for a principal shows them by default, because a stolen access key can claim to be the console."""
         return self.texts["console"] == "off" or not (self.texts["console"] or self.texts["principal"])
+
+    @property
+    def can_match_console_reads(self) -> bool:
+        """Failed calls and uses of keys never count as the console's reads."""
+        is_key_use = self.texts["operation"].lower().removeprefix("kms:").startswith(KEY_USES)
+        return self.texts["result"].lower() in ("", "success") and not is_key_use
 
     @property
     def is_by_caller(self) -> bool:
@@ -235,7 +242,9 @@ def _file_name(page: Page, result: SearchResult, request: LookupEventsRequest) -
         name += f"-only-node-{last.node}"
     if last.searched_until is not None:
         name += f"-only-after-{timestamp(last.searched_until, '%Y%m%dT%H%M%SZ')}"
-    if last.omissions or result.unreadable_files or result.older_node:
+    if last.complete_until is not None and (request.end_time is None or last.complete_until <= request.end_time):
+        name += f"-delivered-until-{timestamp(last.complete_until, '%Y%m%dT%H%M%SZ')}"
+    if last.omissions or result.unreadable_files or result.older_node or result.node_without_origins:
         name += "-incomplete"
     return name + ("-without-console-reads" if request.hide_console_reads else "")
 

@@ -45,7 +45,7 @@ async def last_calls(page: Page) -> Response:
     found = await search_for(page, request, count=CALLS_SEARCHED, seconds=0)
     events = [event for event in found.events if event.error_code or not event.event_name.startswith(METADATA_READS)]
     return page.render(
-        "keys/calls.html", events=events[:LAST_CALLS], has_older=bool(found.last.next_token), omissions=found.omissions
+        "keys/calls.html", events=events[:LAST_CALLS], has_older=bool(found.last.next_token), result=found
     )
 
 

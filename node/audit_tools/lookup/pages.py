@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS
 from keycluster.cluster.wire.trail import EventCount, LookupEventsResponse
+from keycluster.node.audit.gaps import omissions_for
 from keycluster.node.audit.lookup_messages import Search, SearchPage
 from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile, split_by_second
@@ -36,6 +37,7 @@ from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.query import NEVER, Query, QueryFilter
 from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, moment_of, query_of
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
+from keycluster.node.audit_tools.reading.untraced import UntracedCalls
 
 PAGE_BYTES_MAX: Final = 400_000
 """The size of a page's records, unless one alone is larger. It keeps a response within a native frame."""
@@ -77,6 +79,10 @@ class Cursor(Struct, frozen=True, array_like=True):
     counted: int = 0
     """The `CountedCalls.total` of the files that were considered."""
     has_matched: bool = False
+    has_untraced: bool = False
+    """The `UntracedCalls.is_found` of the files that were considered."""
+    slowest: tuple[int, str] | None = None
+    """The first page's `Completeness.slowest`. Later pages don't go back for files that were delivered since."""
 
 
 class _Match(NamedTuple):
@@ -106,7 +112,8 @@ class _Effort:
 def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds: float) -> SearchPage:
     """Returns the page after the search's cursor. Raises `NeverMatches`, OSError and `SourceFailed`."""
     request, effort = search.request, _Effort(time.monotonic() + seconds)
-    cursor = msgspec.json.decode(search.cursor, type=Cursor) if search.cursor else Cursor(asked_at=search.now)
+    first = Cursor(asked_at=search.now, slowest=search.completeness.slowest)
+    cursor = msgspec.json.decode(search.cursor, type=Cursor) if search.cursor else first
     query = query_of(request)
     if query.key:
         check_key_name(query.key)
@@ -118,7 +125,8 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
             return SearchPage(LookupEventsResponse(events=(), searched_until=float(until)), waiting.decode())
         counted = CountedCalls(extended.query, cursor.counted)
         counted.are_possible &= not search.needs_all_files  # The AWS API can't report them.
-        page = _Page(files, caches, QueryFilter(extended.query), cursor, effort, counted=counted)
+        untraced = UntracedCalls(extended.query, is_found=cursor.has_untraced)
+        page = _Page(files, caches, QueryFilter(extended.query), cursor, effort, counted=counted, untraced=untraced)
         if request.interval_seconds:
             found = page.counts(request.interval_seconds)
         else:
@@ -126,13 +134,23 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
     finally:
         files.source.expect(())
     extended.is_caller_known |= search.is_caller_known or cursor.has_matched or _has_matches(found.response)
+    extended.was_always_valid = search.was_always_valid
     if not query.custody:  # Custody changes aren't limited to an account.
         extended.check_reach(accounts=(files.account,), regions=(files.region,))
     start = None if found.cursor else files.start()
+    complete_until, slowest_node = cursor.slowest or (None, None)
     response = replace(
         found.response,
         notes=tuple(extended.notes),
-        omissions=(*extended.omissions, *counted.omissions, *_custody_omissions(search, query)),
+        omissions=(
+            *extended.omissions,
+            *untraced.omissions,
+            *counted.omissions,
+            *_custody_omissions(search, query),
+            *omissions_for(request, search.completeness.gaps),
+        ),
+        complete_until=None if complete_until is None else float(complete_until),
+        slowest_node=slowest_node,
         trail_start=start.timestamp() if start is not None and query.period.begin < start else None,
     )
     return SearchPage(response, found.cursor)
@@ -163,8 +181,7 @@ def _extend(
     files: AccountFiles, caches: Caches, search: Search, query: Query, cursor: Cursor, *, effort: _Effort
 ) -> ExtendedQuery | None:
     """Returns None if the page's time is up before the links are complete."""
-    own_calls_only = bool(search.request.own_calls_only)
-    if not needs_links(query, own_calls_only=own_calls_only):
+    if not needs_links(query):
         return ExtendedQuery(query)
     index, is_unfinished = caches.links.of(files.account), cursor.link_pages >= LINK_PAGES_MAX
     for size in (
@@ -173,9 +190,7 @@ def _extend(
         effort.work += LISTING_WORK if size is None else FILE_WORK + size
         if effort.is_over():
             return None
-    extended = index.links.extend(
-        query, accounts=(files.account,), own_calls_only=own_calls_only, alias_key=search.alias_key
-    )
+    extended = index.links.extend(query, accounts=(files.account,), alias_key=search.alias_key)
     if is_unfinished:
         extended.omissions.append(LINKS_UNFINISHED_TEXT)
     if index.unreadable:
@@ -195,6 +210,7 @@ class _Page:
         effort: _Effort,
         *,
         counted: CountedCalls,
+        untraced: UntracedCalls,
     ) -> None:
         self._files = files
         self._summaries = caches.summaries
@@ -205,6 +221,8 @@ class _Page:
         self._reader = _Reader(self._opener, wanted, cursor.returned[0], files.account)
         self._counted = counted
         self._counted_filter = QueryFilter(counted.query)
+        self._untraced = untraced
+        self._untraced_filter = QueryFilter(untraced.query)
         self._listed = cursor.listed
         self._new_files = self._list()
         self._next = next(self._new_files, None)
@@ -218,17 +236,24 @@ class _Page:
             self._effort.work += LISTING_WORK
             new = [file for file in day if first <= file.newest and (not after or self._files.tail(file) < after)]
             self._files.source.expect(
-                file.name for file in new if self._may_match(file) or self._may_have_counted(file)
+                file.name
+                for file in new
+                if self._may_match(file) or self._may_have_counted(file) or self._may_have_untraced(file)
             )
             yield from new
 
     def _take_next(self, file: TrailFile) -> str:
-        """Returns the file's tail. A search takes each file once, so this also adds up its counted calls."""
+        """Returns the file's tail. A search takes each file once, so this also notes its counted and untraced calls."""
         if self._may_have_counted(file):
             reader = _Reader(self._opener, self._counted_filter, NEVER, self._files.account)
             for second, matches in reader.matches(file, lambda: self._wanted.first):
                 for match in matches:
                     self._counted.add(match.event, second)
+        if self._may_have_untraced(file):
+            reader = _Reader(self._opener, self._untraced_filter, NEVER, self._files.account)
+            for _, matches in reader.matches(file, lambda: NEVER if self._untraced.is_found else self._wanted.first):
+                for match in matches:
+                    self._untraced.add(match.event)
         self._listed, self._next = self._files.tail(file), next(self._new_files, None)
         return self._listed
 
@@ -241,6 +266,9 @@ class _Page:
     def _may_have_counted(self, file: TrailFile) -> bool:
         is_own = file.account == self._files.account
         return is_own and self._counted.are_possible and self._may_match(file, self._counted_filter)
+
+    def _may_have_untraced(self, file: TrailFile) -> bool:
+        return self._untraced.is_looking and self._may_match(file, self._untraced_filter)
 
     def _next_bound(self) -> int:
         """Returns the latest time that a record in a file that hasn't been considered can have, or -1."""
@@ -353,7 +381,13 @@ class _Page:
         split = cursor.split and self._files.named(cursor.split[0])
         until = max(self._next_bound(), *cursor.unfinished.values(), int(split.newest.timestamp()) if split else -1)
         has_matched = cursor.has_matched or _has_matches(response)
-        cursor = replace(cursor, listed=self._listed, counted=self._counted.total, has_matched=has_matched)
+        cursor = replace(
+            cursor,
+            listed=self._listed,
+            counted=self._counted.total,
+            has_matched=has_matched,
+            has_untraced=self._untraced.is_found,
+        )
         searched_until = None if until < 0 else float(min(until, self._wanted.last))
         response = replace(response, searched_until=searched_until, unreadable_files=len(self._opener.unreadable))
         return SearchPage(response, "" if until < 0 else msgspec.json.encode(cursor).decode())
@@ -382,13 +416,12 @@ class _Opener:
         self.unreadable: set[str] = set()
         self._effort = effort
         self._latest: tuple[str, FileParts] | None = None
-        """Two readers open a file in turn, and it is decompressed once."""
+        """Several readers open a file in turn, and it is decompressed once."""
 
     def open(self, file: TrailFile) -> SplitFile | FileParts:
         """Raises OSError and `DamagedFile`."""
         if self._latest is not None and self._latest[0] == file.name:
-            parts, self._latest = self._latest[1], None
-            return self.cache.get(file) or parts
+            return self.cache.get(file) or self._latest[1]
         self._latest = None
         self._effort.work += FILE_WORK
         if (cached := self.cache.get(file)) is not None:

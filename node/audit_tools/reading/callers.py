@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from keycluster.cluster.wire.trail import CallerEvents
 from keycluster.node.audit_tools.reading.events import Event
-from keycluster.node.audit_tools.reading.requests import describe
+from keycluster.node.audit_tools.reading.requests import describe, origin_names
 
 
 @dataclass(slots=True)
@@ -34,6 +34,7 @@ def add_to_group(groups: dict[str, CallerGroup], event: Event, second: int, text
     who = event.user_identity
     keys = " ".join(one.arn for one in event.resources or ()) if event.event_name == "ReEncrypt" else ""
     name = f"{who.account_id} {who.principal_id} {who.arn} {event.event_source} {event.event_name} {keys}"
+    name = " ".join((name, *origin_names(event)[:1]))  # Different callers can give their sessions the same name.
     one = CallerGroup(event.calls, event.calls if event.error_code else 0, second, second, event, text)
     if (group := groups.setdefault(name, one)) is not one:
         group.merge(one)

@@ -48,7 +48,8 @@ class CountedCalls:
         if account in _NO_ACCOUNT:
             return True
         if caller.account:
-            return caller.account == account
+            # Another account's sessions of this account's roles are counted as this account's.
+            return caller.account == account or not (event.is_copy or caller.principals)
         return not (event.is_copy and caller.principals)  # A name stands for a principal of the searched accounts.
 
     @property

@@ -36,7 +36,7 @@ Time = Annotated[datetime, Meta(tz=True)]
 
 
 class Identity(Struct, rename="camel", frozen=True, gc=False):
-    """A record's `userIdentity`."""
+    """A record's `userIdentity`, or an entry of its `sessionOrigin`."""
 
     account_id: str = ""
     access_key_id: str = ""
@@ -44,6 +44,7 @@ class Identity(Struct, rename="camel", frozen=True, gc=False):
     type: str = ""
     principal_id: str = ""
     user_name: str = ""
+    identity_provider: str = ""
 
     @property
     def name(self) -> str:
@@ -52,6 +53,16 @@ class Identity(Struct, rename="camel", frozen=True, gc=False):
             return f"web-identity/{self.user_name}"
         name = self.arn.split(":", 5)[-1]
         return f"user/{name.rpartition('/')[2]}" if name.startswith("user/") else name
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The values of `CallerFilter.principals` that select this caller."""
+        name = self.name
+        if self.type == "WebIdentityUser":  # Reports on access put the issuer before the subject.
+            return name, f"web-identity/{self.identity_provider.partition('/')[2]}:{self.user_name}"
+        if self.type == "Role":
+            return (f"assumed-role/{name.rpartition('/')[2]}/",)
+        return (name, name[: name.rfind("/") + 1]) if name.startswith("assumed-role/") else (name,)
 
     @property
     def username(self) -> str:
@@ -125,6 +136,9 @@ class Response(Struct, rename="camel", frozen=True, gc=False):
     credentials: Credentials | None = None
     corrected_time: Time | None = None
     backup_time: Time | None = None
+    node_id: str | None = None
+    removed_at: Time | None = None
+    delivered_until: Time | None = None
     changed: bool | None = None
     user: Entity | None = None
     group: Entity | None = None
@@ -151,6 +165,8 @@ class Chain(Struct, rename="camel", frozen=True, gc=False):
     era: int = 0
     unique_ids: tuple[UniqueId, ...] = ()
     """The users, roles and groups that a write named. Regions before version 4 don't record them."""
+    session_origin: tuple[Identity, ...] = ()
+    """The callers that the caller's session descends from. Regions before version 5 don't record them."""
 
 
 class Additional(Struct, frozen=True, gc=False):
@@ -206,6 +222,12 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
         is_dry_run = self.request_parameters is not None and self.request_parameters.dry_run
         had_no_effect = self.error_code or self.chain.repeat_of or is_dry_run
         return self.operation in CUSTODY_EVENTS and not (had_no_effect or self.is_copy)
+
+    @property
+    def is_untraced(self) -> bool:
+        """Whether a role session made the call, and the record doesn't name all callers that it descends from."""
+        origin = self.chain.session_origin
+        return any(one.type == "Unknown" for one in origin) if origin else self.user_identity.type == "AssumedRole"
 
     @property
     def is_console_read(self) -> bool:

@@ -85,7 +85,7 @@ class CallerFilter:
 
     account: str = ""
     principals: tuple[str, ...] = ()
-    """Values of `Identity.name`. One that ends in `/` matches all sessions of a role."""
+    """Values of `Identity.names`. One that ends in `/` matches all sessions of a role."""
     identifier: str = ""
     """An access key id, or the unique id of a user or role."""
     word: str = ""
@@ -98,8 +98,7 @@ class CallerFilter:
             return True
         if self.identifier and self.identifier in (who.access_key_id.lower(), who.unique_id.lower()):
             return True
-        name = who.name.lower()
-        return any(name.startswith(one) if one.endswith("/") else name == one for one in self.principals)
+        return any(name.lower() in self.principals for name in who.names)
 
     @property
     def access_key_id(self) -> str:

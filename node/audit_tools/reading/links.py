@@ -2,6 +2,9 @@
 
 An access key stands for the sessions that it started too, an alias for its keys, and a user for its other names. The
 records that link them can be of any age, so they are collected from the whole trail first.
+
+A session's records name the users, roles, accounts and tokens that it descends from. Links add what they don't: earlier
+sessions, another account's unique ids, and the origins of sessions from before region version 5.
 """
 
 import math
@@ -15,17 +18,19 @@ from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.schema.audit.iam_fields import ACCESS_KEY, GROUP, USER
 from keycluster.node.audit_tools.reading.events import KEY, Event, Identity
 from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_parts
-from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named, short_name
+from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named, operations_named, short_name
 from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 
 LINKING: Final = Query(
     operation="sts:AssumeRole sts:GetSessionToken CreateAlias UpdateAlias DeleteAlias iam:UpdateUser iam:UpdateGroup "
-    "iam:CreateAccessKey iam:CreateUser",
+    "CreateAccessKey CreateScopedAccessKey iam:CreateUser",
     succeeded=True,
 )
 LINK_BYTES: Final = 300
 """The memory that one link takes."""
+STARTER_LINKS: Final = 2
+"""The identity of a caller that started sessions takes as much memory as this many links."""
 LISTED_MAX: Final = 5
 """The number of keys, accounts or renames that a note names."""
 UNKNOWN_CALLER_TEXT: Final = (
@@ -61,7 +66,9 @@ class _Day:
     aliases: set[_Alias] = field(default_factory=set)
     renames: set[_Rename] = field(default_factory=set)
     role_sessions: dict[Identity, set[str]] = field(default_factory=dict)
-    """The access key ids of the role sessions that each user started."""
+    """The access key ids of the role sessions that each caller started."""
+    created: dict[str, set[str]] = field(default_factory=dict)
+    """The ids of new access keys, by the id of the access key that created them."""
     callers: set[str] = field(default_factory=set)
     """The access key ids and `user/NAME`s that were created or renamed, or started a session, in lower case."""
     count: int = 0
@@ -76,6 +83,8 @@ class ExtendedQuery:
 
     is_caller_known: bool = False
     """Whether the caller is known to belong to a searched account."""
+    was_always_valid: bool = False
+    """Whether the caller is an access key that is known never to have been deactivated, or to have expired."""
 
     def check_reach(self, *, accounts: Collection[str], regions: Collection[str]) -> None:
         """Reports a caller, resource or key whose records are in a trail that isn't searched, or don't name it."""
@@ -88,9 +97,10 @@ class ExtendedQuery:
         is_named = any(name.startswith(("user/", "assumed-role/")) for name in caller.principals)
         if is_named and not caller.account and not self.is_caller_known:
             self.omissions.append(UNKNOWN_CALLER_TEXT)
-        if caller.access_key_id.startswith(("akia", "asia")):
+        if caller.access_key_id.startswith(("akia", "asia")) and not (self.query.succeeded or self.was_always_valid):
             self.notes.append(INACTIVE_KEY_TEXT)
-        if self.query.resource and resource_named(self.query.resource).type in (USER, ACCESS_KEY):
+        may_deactivate = not self.query.operation or "DeactivateAccessKey" in operations_named(self.query.operation)
+        if may_deactivate and self.query.resource and resource_named(self.query.resource).type in (USER, ACCESS_KEY):
             self.notes.append(OPERATORS_TEXT)
         region = "".join(self.query.key.lower().split(":")[3:4]) if self.query.key.startswith("arn:") else ""
         if region and region not in regions:
@@ -101,9 +111,16 @@ class ExtendedQuery:
             self.notes.append("This is a multi-Region key. Calls with its related keys are in their regions' trails.")
 
 
-def needs_links(query: Query, *, own_calls_only: bool) -> bool:
-    has_caller = not own_calls_only and bool(_access_key_of(query) or _user_of(query))
-    return has_caller or bool(_alias_of(query) or _renamable_of(query))
+def needs_links(query: Query) -> bool:
+    return follows_sessions(query) or bool(_alias_of(query) or _renamable_of(query))
+
+
+def follows_sessions(query: Query) -> bool:
+    """Whether the caller can be an access key, a user or one session. Other callers are found by origins alone."""
+    if not query.caller or query.own_calls_only:
+        return False
+    names = caller_named(query.caller).principals
+    return any(name.startswith(("user/", "assumed-role/")) and not name.endswith("/") for name in names)
 
 
 class Links:
@@ -126,26 +143,25 @@ class Links:
             return
         for record in matching_records(LINKING, file, content):
             day = self._days.setdefault(file.newest.date(), _Day())
+            starters = len(day.role_sessions)
             _add_links(day, record.event)
-            day.count += 1
-            self.size += LINK_BYTES
+            count = 1 + STARTER_LINKS * (len(day.role_sessions) - starters)
+            day.count += count
+            self.size += LINK_BYTES * count
         while self.size > self._bytes_max:
             oldest = min(self._days)
             self.size -= LINK_BYTES * self._days.pop(oldest).count
             self.since = oldest + timedelta(days=1)
 
-    def extend(
-        self, query: Query, *, accounts: Collection[str], own_calls_only: bool, alias_key: str = ""
-    ) -> ExtendedQuery:
+    def extend(self, query: Query, *, accounts: Collection[str], alias_key: str = "") -> ExtendedQuery:
         """`accounts` are those whose files are searched. `alias_key` is the ARN of the alias's key, if it is known."""
         found = ExtendedQuery(query)
         if _alias_of(query):
             self._add_keys(found, alias_key)
-        if not own_calls_only and (access_key_id := _access_key_of(query)):
-            self._add_sessions(found, access_key_id, accounts)
-        if not own_calls_only and (user := _user_of(query)):
+        if not query.own_calls_only and (user := _user_of(query)):
             found.query = replace(found.query, caller_ids=self._renamed(found, user, "calls"))
-            self._report_role_sessions(found)
+        if query.caller and not query.own_calls_only and caller_named(query.caller).principals:
+            self._add_sessions(found, accounts)
         if query.caller:
             found.is_caller_known = self._knows(caller_named(query.caller), accounts)
         if resource := _renamable_of(query):
@@ -164,19 +180,6 @@ class Links:
             for day in self._days.values()
         )
 
-    def _report_role_sessions(self, found: ExtendedQuery) -> None:
-        caller, sessions, keys = caller_named(found.query.caller), set[str](), set[str]()
-        for day in self._days.values():
-            for who, started in day.role_sessions.items():
-                if caller.matches(who) or who.unique_id in found.query.caller_ids:
-                    sessions |= started
-                    keys.add(who.access_key_id)
-        if missing := len(sessions - found.query.sessions):
-            found.omissions.append(
-                f"Calls in the role sessions that this user started are missing: {missing:,} sessions, at any time. "
-                f"Search for the access keys that started them: {_listed(sorted(keys))}."
-            )
-
     def _add_keys(self, found: ExtendedQuery, alias_key: str) -> None:
         text, name = found.query.key, _alias_of(found.query)
         start = text.lower().removesuffix(name)  # Of an ARN: up to the account.
@@ -189,27 +192,47 @@ class Links:
                 "be mistyped, another account's, or older than the trail. Search for the key's id."
             )
         elif len(keys) == 1:
-            found.notes.append(f"All calls with the key of {text} are included: {ids}.")
+            found.notes.append(f"{text} stands for the key {ids}.")
         else:
-            found.notes.append(f"{text} has pointed to {len(keys):,} keys. All calls with them are included: {ids}.")
+            found.notes.append(f"{text} has pointed to {len(keys):,} keys, and stands for all of them: {ids}.")
 
-    def _add_sessions(self, found: ExtendedQuery, access_key_id: str, accounts: Collection[str]) -> None:
-        sessions = self._sessions_of(access_key_id)
+    def _add_sessions(self, found: ExtendedQuery, accounts: Collection[str]) -> None:
+        caller, access_key_id = caller_named(found.query.caller), _access_key_of(found.query)
+        started = {
+            session: day.sessions[who.access_key_id.upper()][session]
+            for day in self._days.values()
+            for who, its_sessions in day.role_sessions.items()
+            if caller.matches(who) or who.unique_id in found.query.caller_ids
+            for session in its_sessions
+        }
+        sessions = self._with_chained(started | ({access_key_id: ""} if access_key_id else {}))
+        if access_key_id:
+            self._name_created_keys(found, sessions)
+            del sessions[access_key_id]
         found.query = replace(found.query, sessions=frozenset(sessions))
         elsewhere = Counter(account for account in sessions.values() if account not in accounts)
         if included := len(sessions) - elsewhere.total():
             found.notes.append(
-                f"Sessions that this access key started, directly or in a chain, are included: {included:,}."
+                f"Sessions that this caller started, directly or in a chain, are included: {included:,}."
             )
         if elsewhere:
             found.omissions.append(
-                f"Sessions that this access key started in other accounts are missing: {elsewhere.total():,}. Their "
+                f"Sessions that this caller started in other accounts may be missing: {elsewhere.total():,}. Their "
                 f"calls, and the sessions that they started, are in the trail of {_listed(sorted(elsewhere))}."
             )
 
-    def _sessions_of(self, access_key_id: str) -> dict[str, str]:
-        """Returns the account of each session in a chain from the access key, by the session's access key id."""
-        found, count = {access_key_id: ""}, 0
+    def _name_created_keys(self, found: ExtendedQuery, creators: Collection[str]) -> None:
+        created = (keys for day in self._days.values() for by, keys in day.created.items() if by in creators)
+        if ids := sorted(set[str]().union(*created)):
+            rest = " The operation Create*AccessKey finds them all." if len(ids) > LISTED_MAX else ""
+            found.notes.append(
+                f"This caller or its sessions created access keys, whose calls need a search of their own: "
+                f"{_listed(ids)}.{rest}"
+            )
+
+    def _with_chained(self, starts: dict[str, str]) -> dict[str, str]:
+        """Adds all sessions that are chained from these credentials. Maps access key ids to their accounts."""
+        found, count = dict(starts), 0
         while count < len(found):  # After a correction of the time, a session may be dated before its parent.
             count = len(found)
             for _, day in sorted(self._days.items()):
@@ -218,7 +241,6 @@ class Links:
                     children = day.sessions.get(waiting.pop(), {})
                     waiting += children.keys() - found.keys()
                     found |= children
-        del found[access_key_id]
         return found
 
     def _renamed(self, found: ExtendedQuery, wanted: IamResource, noun: str) -> frozenset[str]:
@@ -237,14 +259,17 @@ def _add_links(day: _Day, event: Event) -> None:
     if response is not None and response.credentials is not None:
         parent, child = event.user_identity.access_key_id.upper(), response.credentials.access_key_id
         session = response.assumed_role_user
-        if parent and child:
+        if child:  # The parent is empty if it is another account's.
             account = owner_of(session.arn) if session else event.recipient_account_id
             day.sessions.setdefault(parent, {})[child] = account
-            day.callers.add(parent.lower())
-            if event.user_identity.type == "IAMUser" and event.event_name == "AssumeRole":
+            day.callers.update(filter(None, [parent.lower()]))
+            if event.event_name == "AssumeRole":
                 day.role_sessions.setdefault(event.user_identity, set()).add(child)
-    elif event.event_name == "CreateAccessKey":
-        day.callers.update(one.name.lower() for one in iam_resources(event) if one.type == ACCESS_KEY)
+    elif event.event_name in ("CreateAccessKey", "CreateScopedAccessKey"):
+        if response is not None and (created := (response.access_key or response).access_key_id):
+            day.created.setdefault(event.user_identity.access_key_id.upper(), set()).add(created)
+            if response.access_key is not None:  # An operator's new access key may be another account's.
+                day.callers.add(created.lower())
     elif asked is not None and asked.alias_name:
         day.aliases.update(
             _Alias(asked.alias_name.lower(), one.arn) for one in event.resources or () if one.type == KEY

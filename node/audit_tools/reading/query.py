@@ -19,7 +19,6 @@ from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import (
     Event,
-    Identity,
     SeenEvents,
     decode_event,
     decode_events,
@@ -37,13 +36,14 @@ from keycluster.node.audit_tools.reading.filters import (
 )
 from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
 
-CHOICES_MAX: Final = 9
+CHOICES_MAX: Final = 11
 """With more operations or sessions than this, decoding a file is faster than a substring search for each."""
 TERMS_MAX: Final = 500
 """With more sessions than this, reading a small file is faster than looking for each in its summary."""
 NEVER: Final = 253_402_214_400
 """A time after all records, in Unix seconds, to which a day can still be added."""
 _ANY_ERROR: Final = "error"
+_UNTRACED: Final = "untraced session"
 FOLD_BYTES_MAX: Final = 1 << 19
 """Longer JSON is lower-cased piece by piece, so that a file isn't in memory twice."""
 
@@ -83,6 +83,10 @@ class Query:
     """Unique ids that also count as `caller`, and as `resource`."""
     custody: bool = False
     """Match only custody changes."""
+    own_calls_only: bool = False
+    """Don't match `caller` against the origins of sessions."""
+    untraced: bool = False
+    """Match only sessions' records that lack a complete origin."""
 
     @property
     def words(self) -> list[bytes]:
@@ -121,7 +125,7 @@ class QueryFilter:
             if len(choices) <= CHOICES_MAX
         ]
         """Like `words`, but matched against the lower-cased JSON."""
-        self.has_words = bool(self.words or self.folded_words)
+        self.has_words = bool(self.words or self.folded_words or question.untraced)
         self.terms = [tuple(map(str.lower, choices)) for choices in self._terms() if len(choices) <= TERMS_MAX]
         """A file with a matching record has one string of each tuple among its `terms_of`."""
         self.hides_console_reads = question.hides_console_reads
@@ -172,12 +176,14 @@ class QueryFilter:
             yield tuple(self._errors)
         if question.refused:
             yield (_ANY_ERROR,)
+        if question.untraced:
+            yield (_UNTRACED,)
         yield from self._resource_names()
         yield from ((value,) for name, value in question.attributes if name != RESOURCE_NAME)
 
     def may_match(self, text: bytes) -> bool:
         """Whether a file or record with this raw JSON can match."""
-        if not _contains(text, self.words):
+        if not _contains(text, self.words) or (self._question.untraced and not _may_be_untraced(text)):
             return False
         if len(text) > FOLD_BYTES_MAX:
             return all(_contains_folded(text, choices) for choices in self.folded_words)
@@ -195,15 +201,19 @@ class QueryFilter:
             and (not question.refused or event.error_code != "")
             and not (question.succeeded and event.error_code)
             and not (question.hides_console_reads and event.is_console_read)
-            and (self._caller is None or self._is_by(self._caller, event.user_identity))
+            and (self._caller is None or self._is_by(self._caller, event))
+            and (not question.untraced or event.is_untraced)
             and (not self._key or self._names_key(event) or self._names_key_of_alias(event))
             and (self._resource is None or self._names_resource(self._resource, event))
             and (not question.attributes or all(ATTRIBUTES[name](event, value) for name, value in question.attributes))
         )
 
-    def _is_by(self, caller: CallerFilter, who: Identity) -> bool:
+    def _is_by(self, caller: CallerFilter, event: Event) -> bool:
         question = self._question
-        return who.access_key_id in question.sessions or caller.matches(who) or who.unique_id in question.caller_ids
+        return any(
+            who.access_key_id in question.sessions or caller.matches(who) or who.unique_id in question.caller_ids
+            for who in (event.user_identity, *(() if question.own_calls_only else event.chain.session_origin))
+        )
 
     def _names_resource(self, wanted: IamResource, event: Event) -> bool:
         return any(wanted.includes(one) or one.unique_id in self._question.resource_ids for one in iam_resources(event))
@@ -235,10 +245,18 @@ def terms_of(events: list[Event]) -> set[str]:
         (event.event_name, event.event_source, event.error_code, event.read_only) for event in events
     }:
         terms.update((name, source, code, _ANY_ERROR if code else "", flag(read_only)))
-    for who in {event.user_identity for event in events}:
-        role = who.name[: who.name.rfind("/") + 1]
-        terms.update((who.name, role, who.username, who.access_key_id, who.unique_id, who.account_id))
+    for who in {who for event in events for who in (event.user_identity, *event.chain.session_origin)}:
+        terms.update((*who.names, who.username, who.access_key_id, who.unique_id, who.account_id))
+    if any(event.is_untraced for event in events):
+        terms.add(_UNTRACED)
     return {term.lower() for term in terms}
+
+
+def _may_be_untraced(text: bytes) -> bool:
+    """The prefilter for `Event.is_untraced`, on the JSON of one record or many."""
+    if b'{"type":"Unknown"}' in text:
+        return True
+    return b'"AssumedRole"' in text and text.count(b'"sessionOrigin":[') < text.count(b'"userIdentity"')
 
 
 def _located(name: str, place: tuple[str, str] = ("", "")) -> tuple[str, ...]:

@@ -35,6 +35,7 @@ def query_of(request: LookupEventsRequest) -> Query:
         period=Period(begin, end),
         key=request.key or "",
         caller=request.principal or "",
+        own_calls_only=bool(request.own_calls_only),
         resource=request.resource or "",
         operation=request.operation or "",
         refused=result == ERROR,
@@ -95,7 +96,14 @@ def describe(event: Event, second: int, text: bytes) -> TrailEvent:
         error_code=event.error_code or None,
         source_address=event.source_address or None,
         alias=_named_alias(event),
+        session_origin=origin_names(event),
     )
+
+
+def origin_names(event: Event) -> tuple[str, ...]:
+    """Returns the callers that the event's session descends from, in forms that the caller filter accepts."""
+    names = (who.arn or who.name or who.account_id for who in event.chain.session_origin)
+    return tuple(name for name in names if name and name != event.user_identity.arn)
 
 
 def _named_alias(event: Event) -> str | None:

@@ -45,6 +45,7 @@ from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire.errors import UnrecognizedClientException
 from keycluster.cluster.wire.operations import ReEncryptRequest
 from keycluster.node.audit.record import RoleSession
+from keycluster.node.audit.session_origins import earlier_callers
 from keycluster.node.operations.caches.cached_identity import CachedIdentity, CachedTerms, cache_identity, cache_terms
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.caches.decision_cache import DecisionCache
@@ -61,7 +62,7 @@ VERDICT_BYTES_MAX: Final = 40 << 20
 PRINCIPALS_MAX: Final = 4_096
 """The size of the cache of users' and sessions' principals. One takes at most 2 kB."""
 SESSIONS_MAX: Final = 4_096
-"""The size of the cache of sessions' roles and start times."""
+"""The size of the cache of sessions' roles, start times and origins."""
 CALLERS_MAX: Final = 4_096
 """The most access keys that have shortcuts to their rows."""
 GONE_TEXT: Final = "The security token included in the request is invalid."
@@ -260,7 +261,8 @@ class Authoriser:
         # If damage hides the row, `_terms` must reject the session, not give it all of its role's permissions
         # (security.md, 5). Sessions from before region version 5 don't record whether they have one.
         has_terms = record.has_terms or view.get(*terms_row) is not None
-        known = _Session(RoleSession(role, record.created, issuer), terms_row if has_terms else None)
+        origin = earlier_callers(view, self._node.region_record, record)
+        known = _Session(RoleSession(role, record.created, issuer, origin), terms_row if has_terms else None)
         self._sessions[caller.access_key_id] = known
         return known
 

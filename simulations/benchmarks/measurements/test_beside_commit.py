@@ -3,12 +3,16 @@
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, chdir
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
+from keycluster import Credentials, SyncKeyClient, read_endpoints
 from keycluster.simulations.benchmarks.processes import Region, region
+from tests.support.identity_machine import trust_policy
+from tests.support.policy_region import allow, policy
 from tests.support.region.rate_comparison import ClosedLoop, compare
 from tests.support.released import unpack
 
@@ -37,4 +41,32 @@ def test_the_rate_is_as_before(nodes: list[Region], operation: str, api: str, co
         loads = [ClosedLoop(node, operation, api, connections, stack) for node in nodes]
         ratios = compare(*loads, rounds=ROUNDS)
     print(f"\n{operation}, {api} API, against {COMMIT}: {ratios}")
+    assert ratios.rate >= RATE_MIN
+
+
+def chained_session(node: Region, name: str) -> Credentials:
+    """Returns a session that a user has reached through another role, so that its records have two earlier callers."""
+    endpoints = read_endpoints(node.endpoints_file)
+    with SyncKeyClient(endpoints) as root:
+        arn = root.iam.create_user(user_name=name).user.arn
+        key = root.iam.create_access_key(user_name=name).access_key
+        caller = Credentials(key.access_key_id, key.secret_access_key)
+        for role in (f"{name}-hop", name):
+            arn = root.iam.create_role(role_name=role, assume_role_policy_document=trust_policy({"AWS": arn})).role.arn
+            with SyncKeyClient(replace(endpoints, credentials=caller)) as client:
+                session = client.sts.assume_role(role_arn=arn, role_session_name="load").credentials
+            caller = Credentials(session.access_key_id, session.secret_access_key, session.session_token)
+        root.iam.put_role_policy(role_name=name, policy_name="own", policy_document=policy(allow("kms:Encrypt")))
+    return caller
+
+
+@pytest.mark.timeout(120 + ROUNDS)
+@pytest.mark.parametrize(("api", "connections"), [("aws", 16), ("native", 64)])
+def test_the_rate_of_a_session_is_as_before(nodes: list[Region], api: str, connections: int) -> None:
+    with ExitStack() as stack:
+        loads = [
+            ClosedLoop(node, "Encrypt", api, connections, stack, caller=chained_session(node, api)) for node in nodes
+        ]
+        ratios = compare(*loads, rounds=ROUNDS)
+    print(f"\nA session's Encrypt, {api} API, against {COMMIT}: {ratios}")
     assert ratios.rate >= RATE_MIN

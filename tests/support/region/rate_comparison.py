@@ -37,12 +37,24 @@ def request_with_new_key(node: Region, operation: str) -> msgspec.Struct:
 class ClosedLoop:
     """Kept connections to one node, each with one request in flight during a round."""
 
-    def __init__(self, node: Region, operation: str, api: str, connections: int, stack: ExitStack) -> None:
+    def __init__(
+        self,
+        node: Region,
+        operation: str,
+        api: str,
+        connections: int,
+        stack: ExitStack,
+        *,
+        caller: Credentials | None = None,
+    ) -> None:
+        """`caller` replaces the account's root."""
         request, endpoints = request_with_new_key(node, operation), node.endpoints()
         address, self._pid = node.first_node()[api].removeprefix("http://"), node.first_node()["pid"]
         secrets = endpoints["access_key_id"], endpoints["secret_access_key"]
+        if caller is not None:
+            secrets = caller.access_key_id, caller.secret_access_key
         if api == "aws":
-            unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets))
+            unit = aws_request(address, operation, msgspec.json.encode(request), caller or Credentials(*secrets))
             count, sockets = count_http_responses, [connect(address, tls=False) for _ in range(connections)]
         else:
             unit = native_frame(operation, request)

@@ -34,6 +34,7 @@ from keycluster.cluster.wire.errors import (
     InvalidTimeRangeException,
     OperationNotPermittedException,
 )
+from keycluster.node.audit.completeness import completeness
 from keycluster.node.audit.digests.cloudtrail_api import AwsEvent, AwsLookupEventsResponse
 from keycluster.node.audit.lookup_messages import Search, SearchPage, TrailRequest
 from keycluster.node.audit.resources import aliased_key
@@ -125,6 +126,13 @@ def _has_caller(call: Invocation, text: str) -> bool:
     return is_user or (kind != "user" and load_role(view, account, name) is not None)
 
 
+def _was_always_valid(call: Invocation, text: str) -> bool:
+    key = load_access_key(call.node.view, text.upper()) if text.isascii() and text.isalnum() else None
+    return (
+        key is not None and key.account == call.caller.account and key.active and key.version == 1 and not key.expires
+    )
+
+
 def aws_lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> AwsLookupEventsResponse:
     """Handles the AWS API's request. Its response has no field for a warning, so a partial trail is an error."""
     call.authorise()
@@ -172,6 +180,7 @@ def _page(call: Invocation, request: trail.LookupEventsRequest, *, needs_all_fil
     node, _, cursor = _position(call, listing, request.next_token).partition(" ")
     request = replace(request, next_token=None, max_results=request.max_results or RESULTS_DEFAULT)
     search = Search(call.caller.account, request, cursor, node, needs_all_files, call.node.now() / SECOND)
+    search = replace(search, completeness=completeness(call.node.view, call.node.region_record, call.node.now()))
     page = read_trail(call, _for_caller(call, search), SearchPage)
     if not page.cursor:
         return page.response
@@ -199,6 +208,7 @@ def _for_caller(call: Invocation, search: Search) -> Search:
         search,
         alias_key=_key_of_alias(call, request.key) if request.key else "",
         is_caller_known=_has_caller(call, request.principal) if request.principal else False,
+        was_always_valid=_was_always_valid(call, request.principal or ""),
     )
 
 

@@ -72,7 +72,7 @@ def search(directory, summaries=None, **fields):
         ({"key": "alias/cards", "operation": "Decrypt"}, [4, 6], "has pointed to 2 keys", ""),
         ({"key": f"arn:aws:kms:us-east-1:{ACCOUNT}:alias/cards"}, [3, 4, 5, 6], "has pointed to 2 keys", ""),
         ({"key": f"arn:aws:kms:us-east-1:{OTHER}:alias/cards"}, [], "", "No record shows its key"),
-        ({"key": "alias/older", "alias_key": NEW_KEY}, [5, 6], "All calls with the key", ""),
+        ({"key": "alias/older", "alias_key": NEW_KEY}, [5, 6], "stands for the key", ""),
         ({"principal": "user/anna"}, [6, 8], "ann to anna", ""),
         ({"principal": "ann"}, [6, 8], "ann to anna", ""),
         ({"principal": "user/bob"}, [], "", "bo to bob"),

@@ -1,0 +1,49 @@
+"""Describes the periods in which the audit trail may lack records. Times are Unix seconds."""
+
+import time
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from keycluster.cluster.wire.trail import TIME_MAX, LookupEventsRequest
+
+
+class Gap(NamedTuple):
+    first: int
+    last: int
+    text: str
+
+
+def late_node(node: str, delivered_until: int) -> Gap:
+    text = (
+        f"Calls at node {node} since {_utc(delivered_until)} may be missing: its audit records are overdue. An "
+        "operator sees the cause in `keycluster status`."
+    )
+    return Gap(delivered_until, TIME_MAX, text)
+
+
+def lost_node(node: str, delivered_until: int, removed_by: int) -> Gap:
+    """`delivered_until` is 0 if it is unknown."""
+    since = f" from {_utc(delivered_until)}" if delivered_until else ""
+    text = (
+        f"Calls at node {node}{since} until {_utc(removed_by)} may be missing: it was removed without confirming that "
+        "it had delivered its audit records."
+    )
+    return Gap(delivered_until, removed_by, text)
+
+
+def restore(restored_at: int) -> Gap:
+    text = (
+        f"Calls before {_utc(restored_at)} may be missing: the region was then restored to an earlier state, without "
+        "the audit records that its nodes hadn't delivered."
+    )
+    return Gap(0, restored_at, text)
+
+
+def omissions_for(request: LookupEventsRequest, gaps: Iterable[Gap]) -> list[str]:
+    """Describes the gaps that overlap a search's period."""
+    start, end = request.start_time or 0, TIME_MAX if request.end_time is None else request.end_time
+    return [gap.text for gap in gaps if gap.first <= end and start <= gap.last]
+
+
+def _utc(second: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(second))
