@@ -54,7 +54,7 @@ class EarlierCaller(Struct, frozen=True, array_like=True):
     known_to: str
     """The only account whose records may show it."""
     type: str
-    """`IAMUser`, `Role`, `AWSAccount` or `WebIdentityUser`; or `Unknown` if the state no longer has the caller."""
+    """`IAMUser`, `Role`, `AssumedRole`, `AWSAccount` or `WebIdentityUser`; or `Unknown` if it can't be named."""
     name: str = ""
     """An ARN, an account id, or a token's subject."""
     identity: str = ""

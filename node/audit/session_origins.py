@@ -11,7 +11,7 @@ from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.iam.identities import IdentityKind, load_identity
 from keycluster.cluster.schema.iam.issuers import issuer_name
-from keycluster.cluster.schema.iam.sessions import sources_of
+from keycluster.cluster.schema.iam.sessions import is_role_session, sources_of
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.iam.session_origin import SUBJECT_CHARACTERS_MAX
@@ -24,6 +24,7 @@ def earlier_callers(state: StateReader, region: RegionRecord, session: AccessKey
         return ()
     callers: list[EarlierCaller] = []
     roles: list[EarlierCaller] = []  # Held back until a session shows who entered their account.
+    previous: AccessKeyRecord | None = None
     for source in (*sources_of(session), session.access_key_id):
         key = session if source == session.access_key_id else load_access_key(state, source)
         if source.startswith(IdentityKind.ROLE.value):
@@ -31,12 +32,18 @@ def earlier_callers(state: StateReader, region: RegionRecord, session: AccessKey
         elif key is not None and not key.expires:
             callers += _identity(state, region, key.identity, key.access_key_id)
         elif key is not None:
+            if previous is not None and previous.account != key.account:
+                # A search follows sessions by their AssumeRole records, which continue in the other account's trail.
+                kind = "AssumedRole" if is_role_session(previous) else "IAMUser"
+                callers.append(
+                    EarlierCaller(previous.account, kind, previous.principal, previous.identity, previous.access_key_id)
+                )
             # The chain has left these accounts, and their sessions, which named the caller, have been deleted.
             steps = pairwise((*(role.known_to for role in roles), key.account))
             callers += (EarlierCaller(left, "Unknown") for left, entered in steps if left != entered)
             callers += _outside_caller(key)
             callers += (role for role in roles if (role.identity, source) != (key.identity, session.access_key_id))
-            roles = []
+            roles, previous = [], key
     return tuple(dict.fromkeys(callers))
 
 

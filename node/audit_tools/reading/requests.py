@@ -102,7 +102,8 @@ def describe(event: Event, second: int, text: bytes) -> TrailEvent:
 
 def origin_names(event: Event) -> tuple[str, ...]:
     """Returns the callers that the event's session descends from, in forms that the caller filter accepts."""
-    names = (who.arn or who.name or who.account_id for who in event.chain.session_origin)
+    callers = (who for who in event.chain.session_origin if who.type != "AssumedRole")  # Its role is listed too.
+    names = dict.fromkeys(who.arn or who.name or who.account_id for who in callers)
     return tuple(name for name in names if name and name != event.user_identity.arn)
 
 

@@ -55,7 +55,7 @@ def chained_session(node: Region, name: str) -> Credentials:
             arn = root.iam.create_role(role_name=role, assume_role_policy_document=trust_policy({"AWS": arn})).role.arn
             with SyncKeyClient(replace(endpoints, credentials=caller)) as client:
                 session = client.sts.assume_role(role_arn=arn, role_session_name="load").credentials
-            caller = Credentials(session.access_key_id, session.secret_access_key, session.session_token)
+            caller = Credentials(session.access_key_id, session.secret_access_key)
         root.iam.put_role_policy(role_name=name, policy_name="own", policy_document=policy(allow("kms:Encrypt")))
     return caller
 

@@ -35,7 +35,7 @@ def test_a_caller_that_the_state_has_forgotten_is_marked():
     machine.ok(PutRolePolicy("a", "roles", MAY_TAKE_ROLES))
     far = machine.assume("far", machine.assume("a", machine.alice), role_arn=f"arn:aws:iam::{other}:role/far")
     session = machine.assume("b", far, seconds=3_600)
-    assert shown(machine, session, ACCOUNT) == ["user/alice", "role/a", other]
+    assert shown(machine, session, ACCOUNT) == ["user/alice", "role/a", "assumed-role/a/session", other]
     machine.pass_time(2 * 86_400)
     machine.clean_up()
     assert "Unknown" in shown(machine, session, ACCOUNT)

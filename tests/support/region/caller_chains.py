@@ -96,7 +96,7 @@ class Tenants(AsyncExitStack):
     async def _add_session(self, chain, step, account, sts):
         started = await (sts.get_session_token() if step == "temporary" else self._assume(chain, step, account, sts))
         key = started.credentials
-        chain.credentials = Credentials(key.access_key_id, key.secret_access_key, key.session_token)
+        chain.credentials = Credentials(key.access_key_id, key.secret_access_key)
 
     async def _assume(self, chain, step, account, sts):
         name = f"role-{next(_numbers) % 10_000:04}"

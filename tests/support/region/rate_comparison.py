@@ -13,6 +13,7 @@ import msgspec
 from keycluster import SyncKeyClient
 from keycluster.client.endpoints import Credentials
 from keycluster.cluster.wire.operations import DecryptRequest, EncryptRequest, GenerateDataKeyRequest
+from keycluster.node.identity.session_token import is_temporary, session_token
 from keycluster.simulations.benchmarks.light import Connection, connect, count_frame_replies, count_http_responses
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, aws_request, logged_in, native_frame
@@ -54,7 +55,10 @@ class ClosedLoop:
         if caller is not None:
             secrets = caller.access_key_id, caller.secret_access_key
         if api == "aws":
-            unit = aws_request(address, operation, msgspec.json.encode(request), caller or Credentials(*secrets))
+            unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets))
+            if is_temporary(secrets[0]):
+                header = f"\r\nx-amz-security-token: {session_token(secrets[1].encode())}\r\n"
+                unit = unit.replace(b"\r\n", header.encode(), 1)
             count, sockets = count_http_responses, [connect(address, tls=False) for _ in range(connections)]
         else:
             unit = native_frame(operation, request)
