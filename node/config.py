@@ -297,7 +297,7 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     signed at least hourly, because `audit verify` reports unsigned ones after two hours. Also the interval at
     which a node reports repeated use of the same key to the region."""
     prices: str | UnsetType = UNSET
-    """The [price file](../audit/search.md#price-file) from which `GetUsage` and the console compute costs. Without it
+    """The [price file](../audit/usage.md#price-file) from which `GetUsage` and the console compute costs. Without it
     they show only calls and key-hours."""
 
 

@@ -6,9 +6,11 @@ from playwright.sync_api import expect
 from keycluster import errors
 from tests.support.console.chromium import WAIT_MS_MAX, Tab
 from tests.support.console.site import console_site
+from tests.support.identity_machine import trust_policy
 from tests.support.region.delivered_events import delivered
 from tests.support.region.dev_region import dev_region
 from tests.support.region.large_trail import write_trail
+from tests.support.region.used_key import PARTNER, used_key
 
 PRICES = 'currency = "USD"\nkey_month = 1.00\n[families.calls]\nprice = 0.03\nper = 100\nfree = 200\n'
 
@@ -46,3 +48,27 @@ def test_find_a_denied_call_verify_the_trail_and_read_the_bill(priced_site, tab)
     page.goto("/usage")
     expect(page.get_by_role("heading", name="Bill")).to_be_visible(timeout=WAIT_MS_MAX)
     tab.check("usage")
+
+
+def test_find_who_used_a_key_and_who_still_can(site, tab):
+    key, iam = used_key(site.region), site.operator.client.iam
+    iam.create_group(group_name="builders")
+    iam.add_user_to_group(group_name="builders", user_name="ci")
+    narrow = trust_policy({"AWS": f"arn:aws:iam::{site.operator.id}:role/build"})
+    for role in ("reader", "api"):
+        iam.update_assume_role_policy(role_name=role, policy_document=narrow)
+    page, decrypts = tab.log_in(site.operator.root), "/audit?key=alias/orders&operation=Decrypt"
+    for name, path, text in (
+        ("access-sessions", f"/keys/{key}/access", PARTNER),
+        ("access-group", f"/keys/{key}/access?principal=builders", "user/ci"),
+        ("access-typo", f"/keys/{key}/access?principal=biulders", "names no known principal"),
+        ("audit-callers", f"{decrypts}&view=callers", f"started by {PARTNER}"),
+        ("audit-incomplete", f"{decrypts}&principal=user/export", "Otherwise complete until"),
+        ("audit-origins", decrypts, "Complete until"),
+    ):
+        page.goto(path)
+        expect(page.get_by_role("main")).to_contain_text(text)
+        tab.check(name)
+    page.get_by_title("Show the full record").first.click()
+    expect(page.get_by_text("Session started by")).to_be_visible()
+    tab.check("audit-record-origin")
