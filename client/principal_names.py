@@ -15,6 +15,7 @@ from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityEx
 
 NAMED_MAX: Final = 5
 _ACCESS_KEY: Final = re.compile(r"AKIA[A-Z0-9]{12,124}")
+_UNIQUE_ID: Final = re.compile(r"(?:AIDA|AROA)[A-Z0-9]{17}")
 _ACCOUNT: Final = re.compile(r"(?:arn:[^:]+:(?:iam|sts)::)?([0-9]{12})(?::.*)?")
 _GROUP: Final = re.compile(r"((?:arn:.*:)?group/(?:.*/)?)?([\w+=,.@-]{1,128})", re.ASCII)
 _KINDS_TEXT: Final = (
@@ -81,6 +82,11 @@ async def resolve_principal(
         selection.left_out.append(
             f"whether {name!r} is a group or an access key: that needs iam:GetGroup or iam:GetAccessKeyLastUsed"
         )
+    try:
+        if _UNIQUE_ID.fullmatch(name) and (owners := await _with_unique_id(client, name)):
+            select(f"the unique id of {_listed(owners)}", owners)
+    except AccessDeniedException:
+        selection.left_out.append(f"whether {name!r} is a unique id: that needs iam:ListUsers or iam:ListRoles")
     if not selection.meanings:
         unchecked = "".join(f" Not checked: {text}." for text in (*selection.left_out, *sessions.left_out))
         raise ValidationException(f"{name!r} names no known principal. {_KINDS_TEXT}{unchecked}")
@@ -101,6 +107,15 @@ async def _users(client: KeyClient, name: str, user_prefix: str) -> tuple[str, l
     except NoSuchEntityException:
         pass
     return None
+
+
+async def _with_unique_id(client: KeyClient, unique_id: str) -> list[str]:
+    """Returns the ARN of the account's user or role that audit records name by this `principalId`, if there is one."""
+    if unique_id.startswith("AIDA"):
+        users = client.paginate(client.iam.list_users)
+        return [user.arn async for page in users for user in page.users if user.user_id == unique_id]
+    roles = client.paginate(client.iam.list_roles)
+    return [role.arn async for page in roles for role in page.roles if role.role_id == unique_id]
 
 
 def selector(text: str, *, own_account: str) -> Callable[[str], bool]:

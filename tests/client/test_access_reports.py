@@ -313,6 +313,14 @@ def test_a_filter_tells_a_principal_without_access_from_a_typo(region):
             client.run(key_access, key, principal_filter=typo)
 
 
+def test_a_filter_resolves_unique_ids(region):
+    key, ann, client = region.key(), region.user("ann"), RegionClient(region)
+    role = decrypting_role(region, "reader", trust_policy({"AWS": ann.principal}))
+    assert client.run(key_access, key, principal_filter=ann.identity).paths[0].principal == ann.principal
+    report = client.run(key_access, key, principal_filter=region.identities.role("reader").unique_id)
+    assert report.principals[0].principal == role
+
+
 def test_sessions_that_outlast_their_trust_are_listed_under_each_name(region):
     key, machine, client = region.key(), region.identities, RegionClient(region)
     machine.register_issuer()

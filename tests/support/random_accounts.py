@@ -79,6 +79,8 @@ class RegionClient:
 
         self.iam = SimpleNamespace(
             get_group=partial(read_iam, iam.GetGroupRequest),
+            list_users=partial(read_iam, iam.ListUsersRequest),
+            list_roles=partial(read_iam, iam.ListRolesRequest),
             list_access_keys=partial(read_iam, iam.ListAccessKeysRequest),
             get_access_key_last_used=partial(read_iam, iam.GetAccessKeyLastUsedRequest),
         )

@@ -23,6 +23,7 @@ class Chain:
     names: list[str] = field(default_factory=list)
     """The names by which the key's owner can know a caller in the chain."""
     unique_ids: list[str] = field(default_factory=list)
+    """Those of partners' users and roles. The owner's trail has them, but the owner can't resolve them."""
     roles: list[str] = field(default_factory=list)
     """The owner's roles in the chain."""
     secrets: list[str] = field(default_factory=list)
@@ -89,7 +90,7 @@ class Tenants(AsyncExitStack):
         chain.credentials = Credentials(key.access_key_id, key.secret_access_key)
         if account == self.account:
             chain.names += [name, f"user/{name}", user.arn]
-            chain.unique_ids.append(user.user_id)
+            chain.names.append(user.user_id)
         else:
             chain.secrets.append(name)
 
@@ -120,7 +121,7 @@ class Tenants(AsyncExitStack):
                 chain.names.append(chain.account)
                 chain.unique_ids.append((await sts.get_caller_identity()).user_id.partition(":")[0])
             chain.names += [name, f"role/{name}", role.arn, started.assumed_role_user.arn]
-            chain.unique_ids.append(role.role_id)
+            chain.names.append(role.role_id)
             chain.roles.append(name)
         else:
             chain.secrets.append(name)
