@@ -34,7 +34,7 @@ class _Watermark:
     def __init__(self) -> None:
         self._polled_at = 0
         self._absent_at: dict[Hashable, int] = {}
-        """For each queued item, the time of the last poll before it appeared."""
+        """The time of the last poll before each queued item appeared."""
 
     def advance(self, now: int, items: Iterable[Hashable]) -> int:
         """`items` must have been listed after `now`. Returns 0 while items of unknown age are queued."""

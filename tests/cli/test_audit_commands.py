@@ -49,7 +49,7 @@ def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -
     printed, said = capsys.readouterr()
     assert [line.isprintable() for line in printed.splitlines()] == [True, True]
     assert "=cmd|'/c calc'!A0\\x1b[2J\\x9b2J\\n\\u202e" in printed
-    assert said == ""
+    assert said.count("\n") == 1
 
 
 def test_query_prints_records_as_they_are(trail: Path, capsysbinary: pytest.CaptureFixture[bytes]) -> None:

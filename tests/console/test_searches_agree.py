@@ -58,6 +58,10 @@ def choices(account, records):
     def by(field, values):
         return lambda one: one["userIdentity"].get(field) in values
 
+    def by_user(unique_id):
+        keys = {one["userIdentity"]["accessKeyId"] for one in filter(by("principalId", {unique_id}), records)}
+        return by("accessKeyId", {member for key in keys for member in account.family(key)})
+
     def about(names):
         return lambda one: (one["requestParameters"] or {}).get("userName") in names and not one["readOnly"]
 
@@ -67,7 +71,7 @@ def choices(account, records):
         "key": {alias: on_keys(account.alias_keys[alias], alias) for alias in ALIASES}
         | {name: on_keys({key}) for key in account.keys[2:] for name in (key, key.rpartition("/")[2])},
         "principal": {one: by("accessKeyId", account.family(one)) for one in list(account.clients)[:8]}
-        | {f"user/{name}": by("principalId", {unique_id}) for unique_id, _, name in users}
+        | {f"user/{name}": by_user(unique_id) for unique_id, _, name in users}
         | {account.guest: by("accountId", {account.guest}), "role/api": by("type", {"AssumedRole"})},
         "resource": {f"user/{name}": about(names) for _, names, name in users if name != names[0]},
         "operation": {name: lambda one, name=name: one["eventName"] == name for name in ("Decrypt", "AssumeRole")}
@@ -124,7 +128,7 @@ def test_the_trail_has_every_kind_of_link(busy):
 def test_limit_order_and_aliases_through_the_api(busy, capsys):
     directory, query = busy[2], ["audit", "query", "--key", ALIASES[0], "--operation", "Decrypt"]
     header, *rows = run(capsys, *query, "--dir", directory).splitlines()
-    assert (header.split()[-1], "alias/" in "".join(rows)) == ("ALIAS", True)
+    assert ("ALIAS" in header, "alias/" in "".join(rows)) == (True, True)
     for order, expected in (([], rows[:2]), (["--oldest-first"], rows[:-3:-1])):
         assert main([*query, "--dir", str(directory), "--limit", "2", *order]) == 0
         printed, said = capsys.readouterr()

@@ -459,7 +459,7 @@ class _Reader:
             self._opener.unreadable.add(file.name)
 
     def _visible(self, file: TrailFile, matches: list[_Match]) -> list[_Match]:
-        """Of the region's trail, an operator's search adds only the custody changes that its own trail lacks."""
+        """Keeps, from the region's trail, only the custody changes that the operator's own trail lacks."""
         if file.account == self._account:
             return matches
         changes = (one for one in matches if one.event.is_custody_change)
