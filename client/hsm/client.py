@@ -1,8 +1,10 @@
-"""`HsmClient`: a crypto user's operations, with failover between the cluster's members.
+"""`HsmClient`: an application's key operations in an HSM cluster, with failover between the cluster's members.
 
-A client stays with one member, chosen at random, until that member fails, hangs or refuses for a reason of its own. It
-then repeats the call at the next one. Every operation is safe to repeat. If a member knows that the user, key or share
-was deleted or revoked, the call fails there: another member could only serve it by lagging.
+A client uses one member, chosen at random, until that member fails, hangs or returns an error that concerns only
+itself. The client then retries the call at another member, which is safe for every operation.
+
+There is no retry if a member reports that the user or key was deleted, or that access to the key was revoked. Another
+member would accept that call only if it hadn't yet received the revocation.
 """
 
 import os
@@ -99,13 +101,12 @@ class HsmClient:
     def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:
         """Creates a client, without connecting yet.
 
-        `timeout_s` limits each call, including its login and its wait for a free connection.
+        `timeout_s` limits each call, including its login, its wait for a free connection and its retries at other
+        members. To leave time for those retries, allow at least five times as long as the slowest operation takes.
+        `objects`, `use_all` and `random_bytes` apply the timeout to each page or batch.
 
-        The members share that time, so allow at least five times as long as the slowest operation takes.
-
-        A call that creates an object starts no new round through the members after that time, but waits up to 180 s
-        longer for a slow token. With 0, every call makes one such round. `objects`, `use_all` and `random_bytes` have
-        the time for each page or batch.
+        A call that creates an object may wait up to 180 s longer for a slow HSM, but starts no new pass over the
+        members after the timeout. With a timeout of 0, every call makes a single pass over the members.
         """
         self.credentials = credentials
         self._timeout_s = timeout_s
@@ -160,9 +161,11 @@ class HsmClient:
         self.close()
 
     def change_password(self, password: str) -> Spread:
-        """Changes the user's password. Other processes keep their connections, but can't open new ones.
+        """Changes the crypto user's password.
 
-        After `TOO_FEW_COPIES` the new password is in effect at every member that responded, but isn't durable.
+        Processes that logged in with the old password keep their connections, but can't open new ones. If the call
+        fails with the code `TOO_FEW_COPIES`, the new password works at every member that responded, but too few members
+        have stored it for it to be durable.
         """
         number, old = self._login
         new = self._other_login = LogInCryptoUser(self.credentials.user, password)
@@ -183,9 +186,10 @@ class HsmClient:
     # Objects.
 
     def objects(self, where: Callable[[ObjectInfo], object] | None = None) -> list[ObjectInfo]:
-        """Lists the user's objects, and then those that are shared with it. Private data needs a login.
+        """Lists the objects that the user owns, followed by those that other users have shared with it.
 
-        `where` selects some of them. If none is found and no member has a complete list, it raises `HsmUnavailable`.
+        Private data objects are listed only after `log_in`. `where` filters the list. If nothing matches and no member
+        is known to be up to date, this raises `HsmUnavailable`, because a matching object may exist.
         """
         listed = self.listing()
         found = [each for each in listed.objects if where is None or where(each)]
@@ -194,9 +198,9 @@ class HsmClient:
         return found
 
     def listing(self) -> Objects:
-        """Returns all objects that the user can see, and whether that list is complete.
+        """Returns all objects that the user can see, with a flag that says whether the list is complete.
 
-        It isn't if every member that responds is behind or cut off.
+        The flag is false if every member that responds lags behind the cluster or is partitioned from it.
         """
         found: list[ObjectInfo] = []
         is_complete = True
@@ -209,7 +213,10 @@ class HsmClient:
                 return Objects(tuple(found), is_complete)
 
     def _best_page(self, request: ListObjects) -> Objects:
-        """Returns a page of objects from a member whose list is complete, or else the longest page of any member."""
+        """Fetches one page of the user's objects from an up-to-date member of the HSM cluster.
+
+        If no member is known to be up to date, it returns the longest page that any member sent.
+        """
         incomplete: dict[MemberAddress, Objects] = {}
 
         def send(connection: Connection, timeout_s: float) -> Objects:
@@ -247,7 +254,11 @@ class HsmClient:
         wrap: Callable[[ImportKey], bytes],
         mechanisms: Sequence[int] = (),
     ) -> ObjectInfo:
-        """Imports a key. `wrap` wraps it for a member's token, for example with `wrap_key`."""
+        """Imports an existing key into the HSM cluster.
+
+        `wrap` is called with an HSM's public wrapping key, and must return the key material wrapped under it.
+        `wrap_key` does that.
+        """
 
         def request(connection: Connection, creation: Creation) -> HsmRequest:
             wrapped = wrap(connection.call(ReadImportKey(), timeout_s=GENERATE_S_MAX).key)
@@ -274,14 +285,17 @@ class HsmClient:
         )
 
     def store_certificate(self, certificate: bytes, attributes: Attributes) -> ObjectInfo:
-        """Stores a certificate (DER). It belongs to the key that has the same id."""
+        """Stores a certificate (DER). To associate it with a key, give it the key's id (CKA_ID) in `attributes`."""
         return self._create(lambda _connection, creation: StoreCertificate(creation, attributes, certificate))
 
     def set_attributes(self, name: bytes, attributes: Attributes) -> Spread:
         return self._write(SetAttributes(name, attributes))
 
     def share(self, name: bytes, user: str, *, is_shared: bool = True) -> Spread:
-        """Lets another crypto user use a key, or revokes that. A recipient revokes its share by naming itself."""
+        """Lets the crypto user `user` use the key `name`, or revokes that access if `is_shared` is false.
+
+        To give up its own access to somebody else's key, a user passes its own name as `user`.
+        """
         return self._write(ShareKey(name, user, is_shared))
 
     def delete(self, name: bytes) -> Spread:
@@ -342,10 +356,12 @@ class HsmClient:
     # Failover.
 
     def follow_members(self, stop: threading.Event) -> None:
-        """Keeps the list of members current until `stop` is set. Run it in a thread. It never raises.
+        """Periodically fetches the addresses of the cluster's members, until `stop` is set.
 
-        Calls do the same, so only an application that may be idle while all members are replaced needs it. It connects
-        only after the first call.
+        Run it in a thread. It never raises, and opens no connection until the client has made its first call.
+
+        Ordinary calls refresh the addresses too, so this is needed only by an application that may be idle while all
+        members are replaced.
         """
         while not stop.wait(DISCOVER_AGAIN_S):
             for member in self._members.addresses if self._has_connected else ():
@@ -459,7 +475,10 @@ class HsmClient:
             time.sleep(backoff.take())
 
     def _read_again(self) -> HsmCredentials:
-        """Adopts the credentials file if it was replaced by another for the same user. Returns those in use."""
+        """Reloads the credentials file, and returns the credentials to use from now on.
+
+        The old credentials are kept if the file is unreadable, or is now for another user or cluster.
+        """
         with self._lock, suppress(CredentialsError):
             old = self.credentials
             new = old if old.path is None else read_credentials(old.path)
@@ -539,7 +558,8 @@ class HsmClient:
     def _take_idle(self, member: MemberAddress) -> Connection | None:
         """Takes an idle connection to the member from the pool, if there is one.
 
-        It discards those that the member has closed, so that a member which has restarted isn't taken for lost.
+        Connections that the member has closed are discarded. Using one would fail, and make a member that has only
+        restarted appear to be down.
         """
         with self._lock:
             for index in reversed(range(len(self._idle))):
@@ -563,7 +583,10 @@ def _may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
 
 
 def _final_refusal(errors: Sequence[Exception], *, is_late: bool) -> HsmRefusal | None:
-    """Returns the error to raise after all members were tried and gave these errors, or None to try them again."""
+    """Decides whether a call gives up, after it has failed at every member with these errors.
+
+    Returns the error to raise, or None to try the members again.
+    """
     refusals = [error for error in errors if isinstance(error, HsmRefusal)]
     if refusals and not _may_succeed_elsewhere(refusals[-1]):
         return refusals[-1]

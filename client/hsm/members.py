@@ -10,10 +10,10 @@ from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 
 
 class KnownMembers:
-    """Merges the addresses in a credentials file with the cluster's member records. The caller serialises updates.
+    """The addresses of an HSM cluster's members: those in the credentials file, and those that the cluster reports.
 
-    A member that has moved keeps its address from the file too, because that may be the only one that this machine can
-    reach, behind a proxy for example.
+    If a member reports a new address, its address from the file is kept too, because this machine may reach it only
+    there, through a proxy for example. Updates aren't thread-safe, so the caller must serialise them.
     """
 
     def __init__(self, listed: Sequence[MemberAddress]) -> None:
@@ -26,14 +26,18 @@ class KnownMembers:
         self._records: dict[NodeId, tuple[int, MemberFact]] = {}
 
     def replace_listed(self, listed: Sequence[MemberAddress]) -> None:
-        """Replaces all known members by those of a new credentials file.
+        """Replaces all known addresses of members by those listed in a new credentials file.
 
-        The records learnt so far are dropped, because after a restore they describe none of the members.
+        The addresses that the cluster has reported are forgotten too, because the new file may be for a cluster that
+        was restored from a backup, with entirely new members.
         """
         self.addresses, self._listed, self._records = list(listed), tuple(listed), {}
 
     def learn(self, records: Iterable[Fact]) -> None:
-        """Merges records from a member, which may lag behind those that were merged earlier."""
+        """Updates the members' addresses from the membership records that one member has sent.
+
+        That member may be lagging, so a record is ignored unless its version is newer than the known one.
+        """
         for record in records:
             node = NodeId(record.name.decode())
             if node not in self._records or record.version > self._records[node][0]:

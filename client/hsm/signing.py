@@ -36,7 +36,10 @@ def sign_request(
 
 @dataclass(frozen=True)
 class _Signer:
-    """The two methods of a private key that the X.509 builders call. They choose the algorithm by `isinstance`."""
+    """Lets `cryptography`'s X.509 builders sign with a key in the HSMs, by standing in for a private key.
+
+    It has only the two methods that the builders call. The builders tell RSA from EC keys with `isinstance`.
+    """
 
     client: HsmClient
     key: ObjectInfo

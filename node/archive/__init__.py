@@ -1,1 +1,4 @@
-"""The region's continuous archive: writing, checking, pruning and replaying it (decisions/archive.md)."""
+"""The archive: a continuous backup of a region's snapshots and Raft log, for point-in-time restores.
+
+This package writes, checks, prunes and replays it (docs/internals/decisions/archive.md).
+"""

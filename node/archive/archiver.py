@@ -1,4 +1,7 @@
-"""Runs a node's part of the archive: applies its settings, schedules snapshots and upkeep, and reports the status."""
+"""A node's background task for the archive, the region's continuous backup.
+
+It applies the archive's settings, schedules snapshots, integrity checks and pruning, and reports the status.
+"""
 
 from math import inf
 from pathlib import Path
@@ -77,9 +80,10 @@ class Archiver:
         keyring: Keyring,
         environment: Environment,
     ) -> None:
-        """Sets up the archive's writers.
+        """Sets up the writers that upload snapshots and log segments to the archive.
 
-        `copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`.
+        `copy` is the path of a temporary file for the state during a snapshot. Raises `ObjectStoreUnfit` if the
+        configured store can't be used.
         """
         self._config = config
         self._consensus = consensus
@@ -139,13 +143,14 @@ class Archiver:
         )
 
     async def check_now(self) -> None:
-        """Checks that the store has the latest snapshot and all later segments (the chain).
+        """Checks immediately that the object store has the latest snapshot and all later log segments.
 
-        Returns once `condition` has the result. The caller sets a deadline.
+        Returns once the result is in `condition`. It has no timeout, so the caller must set one. The check reads the
+        snapshot again, and then segments for up to `REREAD_S`.
 
-        A follower that gets no lease within `LEASE_WAIT_S` checks nothing, because its chain may be outdated. The
-        leader first archives a segment, because an idle region wouldn't notice a new permission or encryption. Each
-        node reads the snapshot again, and then the segments until `REREAD_S` has passed.
+        The leader first uploads a segment, because an idle region wouldn't otherwise notice a change to the bucket's
+        permissions or encryption. A follower skips the check if it gets no lease from the leader within `LEASE_WAIT_S`,
+        because its list of archived objects may be stale.
         """
         if self.destination.is_leader:
             await self._segments.flush()
@@ -192,7 +197,10 @@ class Archiver:
                 checked.set()  # `_run` notes a failure before any waiting task runs.
 
     async def _step(self) -> float:
-        """Does the most urgent work, and returns the time until the next step."""
+        """Runs the archive's most urgent job, such as a snapshot or a check.
+
+        Returns the seconds until the next call.
+        """
         view = self._consensus.view
         if region_version(view) < features.ARCHIVE.since:
             return LOOK_EVERY_S
@@ -254,9 +262,10 @@ class Archiver:
         return await self.destination.record(command)
 
     async def _check(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Checks, if that is due, that the store has the objects that the region has recorded.
+        """Runs the periodic check that the object store has the archived objects which the replicated state lists.
 
-        Returns any fault. The leader prunes only a store that has passed.
+        Does nothing until the check is due. Returns the fault that it found, if any. The leader deletes old objects
+        only after the store has passed this check.
         """
         now, is_leader = trio.current_time(), self.destination.is_leader
         if now < self._check_at and chain.snapshot.id == self._checked_snapshot:
@@ -280,9 +289,10 @@ class Archiver:
         return None
 
     async def _check_encryption(self, archive: ArchiveRecord, chain: ArchiveChain, known: set[str]) -> None:
-        """Notes whether the store encrypts the archive with one of this region's own KMS keys.
+        """Notes whether the object store encrypts the archive with a KMS key of the very region that it backs up.
 
-        It examines the `known` keys, and those that encrypt the newest object.
+        Such an archive would be unreadable once the region is lost. This examines the newest object's KMS keys, and
+        `known`, the KMS keys found on objects that were checked earlier.
         """
         timeline, view = self.destination.timeline(archive), self._consensus.view
         if chain.segment is not None and chain.end > chain.snapshot.index:
@@ -337,7 +347,11 @@ class Archiver:
                 log.info("archive pruned", place=self.destination.place, objects=removed)
 
     async def _snapshot_after(self, wait_s: float, archive: ArchiveRecord, *, begins_chain: bool) -> float:
-        """Takes a snapshot once it has been overdue for `wait_s`, without any progress by another node."""
+        """Uploads a snapshot that is due, after a delay in which another node may do so.
+
+        The leader's delay is `wait_s`, and any other node's is `STAND_IN_S`. It restarts whenever another node makes
+        progress. Returns the seconds until the archiver should run again.
+        """
         now, chain = trio.current_time(), archive.chain
         position = archive.epoch, chain and chain.snapshot, begins_chain and chain and chain.end
         if self._overdue is None or self._overdue[0] != position:

@@ -64,7 +64,10 @@ class Destination:
         return self._consensus.leader == self._node
 
     def archive(self) -> ArchiveRecord | None:
-        """Returns the region's record of its archive, or None unless it has begun at this node's location."""
+        """Returns the archive's record from the replicated state.
+
+        Returns None if archiving hasn't begun, or uses another bucket or directory than this node is configured for.
+        """
         archive = load_archive(self._consensus.view)
         return archive if archive is not None and archive.place == self.place and archive.timeline else None
 
@@ -93,10 +96,11 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {REQUEST_S:.0f} s")
 
     async def check_end(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Checks that the store has the last object that the region recorded, and no later one from another writer.
+        """Checks that the archive in the object store ends where the replicated state says that it does.
 
-        The first fails if the store was emptied, or if a directory isn't shared. The second fails if the disk of a sole
-        voter was copied or rolled back.
+        The last recorded object can be missing if the store was emptied, or if the nodes don't share the archive's
+        directory. A later object from another writer can exist if the disk of a region's only Raft voter was copied or
+        rolled back.
         """
         timeline, last = self.timeline(archive), chain.segment
         with trio.move_on_after(2 * REQUEST_S):
@@ -116,10 +120,10 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {2 * REQUEST_S:.0f} s")
 
     async def note_successor(self, archive: ArchiveRecord) -> None:
-        """Makes the region warn if the archive has a newer history (timeline) of this region than any that it knows.
+        """Raises a status warning if the archive shows that this region was since restored or recovered elsewhere.
 
-        The region may have been recovered or restored elsewhere, so that these nodes serve its past. But a restore
-        drill looks the same, and must stop nothing.
+        The sign is a newer timeline (a separate history of the log) that this region doesn't know. These nodes may then
+        be serving stale state. It is only a warning, because a restore drill leaves the same sign.
         """
         if region_version(self._consensus.view) < features.ROLLBACK_DETECTION.since:
             return
@@ -133,9 +137,10 @@ class Destination:
             await self.record(NoteFork(newest))
 
     async def note_abandoned_writes(self, archive: ArchiveRecord) -> None:
-        """Makes the region warn if nodes that its latest recovery left behind have archived further writes.
+        """Raises a status warning if the archive has writes that were lost in the last recovery from a lost quorum.
 
-        The store may have been unreachable during the recovery, or the dropped nodes may have started again.
+        Such writes come from the nodes that the recovery excluded. Either the recovery couldn't reach the object store
+        to see them, or those nodes have started again since.
         """
         region = load_region(self._consensus.view)
         if region is None or (left := region.abandoned) is None or not self.is_leader:
@@ -144,9 +149,10 @@ class Destination:
             await self.record(NoteFork(left.parent, max(segment.last for segment in later)))
 
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
-        """Whether a segment after the archive's recorded end comes from another copy of the region.
+        """Whether a log segment beyond the archive's recorded end was uploaded by another copy of the region.
 
-        It doesn't if it merely continues the archive with this log's entries, and hasn't been recorded.
+        It is false for a segment that continues the archive with this node's own log entries: that upload just hasn't
+        been recorded in the replicated state.
         """
         if (segment.after, segment.first) != (chain.end_id, chain.end + 1):
             return True
@@ -163,13 +169,19 @@ class Destination:
         return next(filter(None, own), 0) != stamp
 
     def is_stored(self, index: LogIndex) -> bool:
-        """Whether this node's stored log has only committed entries up to `index`, and none of a deposed leader."""
+        """Whether this node's Raft log on disk is known to hold the committed entries up to `index`.
+
+        Until then, the disk may still have a deposed leader's entries there, which must not be archived.
+        """
         stored, view = self._log, self._consensus.view
         is_in_log = max(index, stored.first_index - 1) <= view.applied_index <= stored.last_index
         return is_in_log and stored.term(view.applied_index) == view.applied_term
 
     async def record(self, command: CommandBody) -> bool:
-        """Proposes a command, and returns whether it has certainly succeeded. Another node's may have come first."""
+        """Proposes a Raft command that updates the archive's record, and returns whether it is known to have succeeded.
+
+        Returns False after a timeout or a rejection, for example because another node recorded its upload first.
+        """
         with trio.move_on_after(PROPOSAL_S):
             try:
                 outcome = await self._consensus.propose(encode_command(command, region_caller(self._node)))

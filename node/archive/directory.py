@@ -27,7 +27,7 @@ def open_archive(place: Path | Bucket, environment: Environment) -> ObjectStore:
 
 
 class DirectoryArchive(DirectoryStore):
-    """A `DirectoryStore` that leaves a reserve of free space."""
+    """An archive in a directory, which refuses writes that would leave too little free space on the disk."""
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:
         await self._run(partial(self._create_if_it_fits, self._root / name, content))

@@ -1,4 +1,7 @@
-"""Compares a survivor's log with its region's archive, for `region recover`. Reads only the objects' names."""
+"""Finds out whether the archive has writes that a surviving node's Raft log lacks, after the loss of a quorum.
+
+`region recover` uses this. The archived objects' names contain their log indexes, so no object is downloaded.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -25,14 +28,14 @@ class ArchiveNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ArchiveEnd:
-    """The highest log index in a timeline of the archive."""
+    """The highest Raft log index archived in one timeline, that is, one history of the region between restores."""
 
     timeline: str
     index: int
 
     @property
     def name(self) -> str:
-        """The last part of the timeline's path."""
+        """The name of the archive's directory (timeline) that has this log index, without its parent directories."""
         return self.timeline.rpartition("/")[2]
 
 

@@ -32,7 +32,7 @@ _SEGMENT: Final = re.compile(r"changes/\d{12}/(\d{16})-(\d{16})-([0-9a-f]{16})-(
 
 
 class SnapshotPart(NamedTuple):
-    """One of the objects that together are a backup file. They are numbered from 1."""
+    """One part of an archived snapshot. The parts are numbered from 1, and form a backup file when concatenated."""
 
     snapshot: ArchivedSnapshot
     number: int

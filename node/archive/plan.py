@@ -1,4 +1,4 @@
-"""Chooses the snapshot and the segments from which a point of a timeline is restored."""
+"""Plans a point-in-time restore: chooses an archived snapshot, and the log segments to apply to it."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -17,7 +17,7 @@ from keycluster.node.backup.format import BackupRefused
 
 @dataclass(frozen=True, slots=True)
 class Until:
-    """The point to restore: the last entry up to an index or a time. By default, the end of the timeline."""
+    """The target of a point-in-time restore: a log index or a time. With neither, it is the last archived entry."""
 
     index: LogIndex | None = None
     time: ClusterTime | None = None
@@ -36,7 +36,7 @@ class Until:
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """A snapshot that was fetched, and the segments that follow it."""
+    """The inputs of a point-in-time restore: a downloaded snapshot, and the archived log segments to apply to it."""
 
     timeline: Timeline
     until: Until
@@ -84,7 +84,9 @@ async def plan_restore(
     *,
     accept: Callable[[BackupFile], None] = lambda _: None,
 ) -> RestorePlan:
-    """Fetches the snapshot from which the segments reach furthest towards `until`, to `path`. Needs no key.
+    """Plans a restore to the point `until`: downloads the newest usable snapshot before that point to `path`.
+
+    The plan also lists the log segments to apply to the snapshot. Nothing is decrypted, so no key is needed.
 
     `accept` may reject a snapshot by raising `BackupRefused`, and runs in a thread. Raises `BackupRefused`,
     `ObjectStoreFailed` or OSError.

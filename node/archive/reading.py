@@ -1,4 +1,4 @@
-"""Reads an archive's objects, and checks each against its name and its timeline."""
+"""Downloads archived snapshots and log segments, and checks that each one's header matches its name and directory."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -22,7 +22,10 @@ OBJECT_BYTES_MAX: Final = START_BYTES_MAX + names.PARTS_PER_OBJECT * (PART_BYTES
 
 
 def named_origin(timeline: Timeline) -> tuple[str | None, str | None]:
-    """Returns the region id and the timeline that the path names. A copy of the directory may have lost them."""
+    """Parses the region's id and the timeline's name from the path of a timeline (one archived history of a region).
+
+    Either is None if the path lacks it, for example because the directory was copied under another name.
+    """
     parent, _, name = str(timeline).rpartition("/")
     region = names.REGION_DIRECTORY.fullmatch(parent.rpartition("/")[2])
     return region and region[2], name if names.TIMELINE.fullmatch(name) else None
@@ -52,7 +55,11 @@ async def fetch_snapshot(
 
 
 def checked_head(content: bytes, segment: ArchivedSegment, origin: SegmentOrigin | None) -> SegmentHead:
-    """Returns a segment's header, if it is the one that its name and its timeline promise. Raises `BackupRefused`."""
+    """Parses an archived log segment's header, and checks that the object wasn't renamed or moved.
+
+    Raises `BackupRefused` unless the header matches `segment`, the log position in the object's name, and `origin`, the
+    expected region and history, if that is given.
+    """
     head = read_segment_head(content)
     if origin is not None and head.origin != origin:
         raise BackupRefused(f"it belongs to {head.origin}")
@@ -62,7 +69,7 @@ def checked_head(content: bytes, segment: ArchivedSegment, origin: SegmentOrigin
 
 
 class SegmentDownload:
-    """A segment that is being read."""
+    """The download of one archived log segment, which may still be in progress."""
 
     def __init__(self, segment: ArchivedSegment) -> None:
         self.segment = segment
@@ -120,10 +127,10 @@ async def read_segment(timeline: Timeline, segment: ArchivedSegment) -> bytes:
 async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
     """Returns the content of an archived object.
 
-    Raises `BackupRefused` for a fault of this object, and `ObjectStoreFailed` for one of the store.
+    Raises `BackupRefused` if this object is unusable, and `ObjectStoreFailed` if the store is unavailable.
 
-    A store with checksums returns no damaged bytes, but the error that it also returns in an outage. So an object
-    counts as damaged if it fails `ATTEMPTS` times, and another one can be read after each.
+    A store that verifies checksums reports a damaged object with the same error as an outage. So an object counts as
+    damaged if reading it fails `ATTEMPTS` times, and another object can be read after each failure.
     """
     for _ in range(ATTEMPTS):
         try:

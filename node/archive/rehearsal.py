@@ -23,10 +23,11 @@ _UNUSED: Final = ListenerConfig("localhost:1", "localhost:1", tls=True, connecti
 
 
 def rehearse(replay: Replay, folder: Path, environment: Environment) -> int:
-    """Restores the replayed state below `folder`, and decrypts each of its secrets. Returns the number of keys.
+    """Tests a restore of the state that was rebuilt from the archive.
 
-    The node's seal exists only in memory, so the files that are left open nothing. Blocking. Raises `BackupRefused`,
-    and the errors of `restore_region`.
+    It decrypts every secret, and writes a node's data to `folder`. Returns the number of KMS keys. The key that
+    protects the node's secrets (its seal) exists only in memory, so nobody can decrypt them from the files left behind.
+    This function blocks. Raises `BackupRefused`, and the errors of `restore_region`.
     """
     backup = replay.as_backup()
     keys = _open_secrets(replay.view, Keyring(backup.region, dict(backup.generations), backup.generations[-1][0]))

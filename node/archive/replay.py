@@ -38,7 +38,7 @@ BATCH_ENTRIES: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class LaterMaterial:
-    """Key material that a state lacks, and a later one has."""
+    """Identifies key material that was created after the restore point, and that the restore would therefore lose."""
 
     account: str
     key_id: KeyId
@@ -99,10 +99,11 @@ class Replay:
         return self._state.view.applied_index
 
     async def run(self, progress: Progress) -> str | None:
-        """Applies the planned segments. Returns None if it reaches the restore point, or else the reason why not.
+        """Applies the archived log to the snapshot. Returns None at the restore point, or else why it stopped short.
 
-        Check `mismatch` afterwards. Raises `BackupRefused` if the state became unusable, `ObjectStoreFailed`,
-        `StoreError` or OSError.
+        The caller must then check `mismatch`, which is set if the rebuilt state's hash differs from the archived hash.
+        Raises `BackupRefused` if the state became unusable. May also raise `ObjectStoreFailed`, `StoreError` or
+        OSError.
         """
         plan, until = self._plan, self._plan.until
         async with downloads(plan.timeline, plan.path.segments) as pending:
@@ -135,9 +136,11 @@ class Replay:
             self._compare(content.digest)
 
     def _compare(self, recorded: bytes) -> None:
-        """Compares the rebuilt state's hash with a segment's, and updates `confirmed` or `mismatch`.
+        """Compares the rebuilt state's hash with the hash `recorded` in an archived log segment.
 
-        A mismatch stops nothing here: a majority has stored the entries, but only one node has computed that hash.
+        Stores the current log index in `confirmed` if they are equal, or in `mismatch` at the first difference. The
+        replay continues either way, because the recorded hash may be the wrong one: a single node computed it, whereas
+        a majority stored the log entries.
         """
         own = self._state.view.digest
         if digests_differ(own, recorded):
@@ -157,7 +160,11 @@ class Replay:
         self._state.refresh()
 
     def keyring_for(self, state: StateReader) -> Keyring:
-        """Returns the snapshot's domain keys, and the newer ones that a state has, wrapped to the recovery key."""
+        """Returns the domain keys, which encrypt the region's key material, that are needed to read `state`.
+
+        These are the snapshot's domain keys and any newer ones, which it unwraps from `state` with the backup's
+        recovery key.
+        """
         region, record, held = self._origin.region, load_recovery_key(state), dict(self._keyring.export())
         if record is not None:
             held |= open_generations(record, self._key, region=region, entropy=self._environment.entropy)

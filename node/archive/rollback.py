@@ -82,9 +82,9 @@ class RollbackGuard:
         return None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Lets the node serve once a rollback of the region's disks is no longer suspected, or has been recorded.
+        """Lets the starting node serve once it is decided whether the region's disks were rolled back to an old state.
 
-        A recorded rollback puts the whole region on hold.
+        If they were, that is first recorded in the Raft log, which makes the whole region wait for an operator.
         """
         task_status.started()
         suspected, followed_s = self._suspected, 0.0

@@ -109,7 +109,7 @@ def _mac(head: SegmentHead, key: RecoveryKey) -> bytes:
 
 
 def read_segment_head(segment: bytes) -> SegmentHead:
-    """Verifies everything that can be verified without a key. Raises `BackupRefused`."""
+    """Returns a log segment's header, after all checks that need no decryption key. Raises `BackupRefused`."""
     if segment.startswith(MAGIC[:-1]) and len(segment) > len(MAGIC) and not segment.startswith(MAGIC):
         raise BackupRefused("it has a format that this release doesn't support: install a newer one")
     if sha256(segment[:-HASH_BYTES]).digest() != segment[-HASH_BYTES:]:

@@ -1,7 +1,7 @@
-"""Writes the Raft log's acknowledged (settled) entries to the archive, in batches called segments.
+"""Uploads the Raft log's acknowledged entries to the archive, in batches called segments.
 
-The leader does that. Any other node stands in once a write has waited for `STAND_IN_S`, so the archive continues
-although the leader can't reach the store, lacks the setting, or no longer has the entries.
+Normally the leader uploads them. Any other node takes over once a write has waited for `STAND_IN_S`. So archiving
+continues if the leader can't reach the object store, has no `[archive]` setting, or no longer has the entries.
 """
 
 from collections.abc import Callable, Iterable
@@ -60,7 +60,10 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class LogSource:
-    """The member's log, as the archive needs it."""
+    """Gives the archiver access to this node's Raft log, and to the hash of the state at a log index.
+
+    It also tells how far the node wants to erase its log, and up to which index the nodes' state hashes disagreed.
+    """
 
     log: LogStore
     digest_at: Callable[[LogIndex], bytes | None]
@@ -71,7 +74,10 @@ class LogSource:
 
 
 class SegmentWriter:
-    """Uploads new log entries to the archive. Subscribe it as a `StateCache`, so that it learns of each write."""
+    """Uploads new Raft log entries to the archive.
+
+    The owner must subscribe it to state changes, through the `StateCache` interface, so that it learns of each write.
+    """
 
     def __init__(
         self,
@@ -102,7 +108,7 @@ class SegmentWriter:
 
     @property
     def lag_s(self) -> float:
-        """The time for which the oldest write has waited for the archive."""
+        """The age in seconds of the oldest write that isn't archived yet."""
         return 0.0 if self._waiting is None else trio.current_time() - self._waiting[1]
 
     def has_entries_after(self, index: LogIndex) -> bool:
@@ -198,9 +204,9 @@ class SegmentWriter:
             raise ObjectStoreFailed(fault.value)
 
     async def _is_settled(self) -> bool:
-        """Waits until all serving nodes have this node's state, which records where the archive ends.
+        """Waits until all serving nodes have applied the log as far as this node, and so know where the archive ends.
 
-        Returns False after a timeout, or if this node may not serve.
+        Returns False after a timeout, or if this node isn't currently allowed to serve requests.
         """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)
@@ -230,7 +236,10 @@ class SegmentWriter:
         return await self._destination.record(RecordArchivedSegment(position))
 
     async def _read(self, first: LogIndex) -> SegmentContent | None:
-        """Returns the next segment's content, or None if the log has none of it now."""
+        """Reads the next batch of Raft log entries to archive, starting at the index `first`.
+
+        Returns None if there are no acknowledged entries from there on, or if they were compacted away.
+        """
         stored, settled = self._source.log, self._consensus.settled_index
         with trio.move_on_after(SETTLED_S_MAX):
             while not self._destination.is_stored(settled):  # noqa: ASYNC110  # No event marks the end of that sync.
@@ -250,11 +259,10 @@ class SegmentWriter:
         return None
 
     async def _find_voids(self, first: LogIndex, settled: LogIndex) -> bool:
-        """Collects the indexes, from `first` to `settled`, of the commands that the nodes agreed to skip.
+        """Collects in `_voids` the log indexes of commands that the nodes agreed not to apply.
 
-        The log entries with those decisions are in the same range.
-
-        Returns False if the log was compacted meanwhile.
+        A restore must skip these commands too. Each such agreement is itself a log entry, so this scans the log from
+        `first` to `settled`. Returns False if the log was compacted during the scan.
         """
         self._voids = {index for index in self._voids if index >= first}
         self._scanned = max(self._scanned, LogIndex(first - 1))

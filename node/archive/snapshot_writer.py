@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 
 
 class SnapshotWriter:
-    """Takes one snapshot at a time. Its copy of the state exists only during `take`."""
+    """Uploads snapshots of the state to the archive, one at a time, from a temporary copy that `take` then deletes."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class SnapshotWriter:
         self._entropy = entropy
 
     async def take(self, archive: ArchiveRecord, *, begins_chain: bool) -> bool:
-        """Uploads a snapshot of the state, and returns whether the region has recorded it.
+        """Uploads a snapshot of the state, and returns whether the upload was then recorded through Raft.
 
         Raises `ObjectStoreFailed` or KmsError.
         """
@@ -102,7 +102,7 @@ class SnapshotWriter:
         return await self._destination.create(archive, name, content)
 
     async def _remove(self, archive: ArchiveRecord, parts: list[SnapshotPart]) -> None:
-        """Frees the space of an unfinished snapshot if it can, because the store may be full."""
+        """Tries to delete the uploaded parts of a failed snapshot, because the object store may be full."""
         prefix = self._destination.timeline(archive).prefix
         with suppress(ObjectStoreFailed), trio.move_on_after(REQUEST_S + len(parts)):
             for part in parts:

@@ -21,7 +21,7 @@ REQUESTS_IN_FLIGHT: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class ListedSnapshot:
-    """A snapshot, and those of its parts that exist."""
+    """An archived snapshot as a listing of the object store shows it. Some of its parts may be missing."""
 
     snapshot: ArchivedSnapshot
     parts: tuple[SnapshotPart, ...]
@@ -48,7 +48,10 @@ class SegmentPath:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The objects of one history of a region. All methods raise `ObjectStoreFailed`."""
+    """Lists the archived snapshots and log segments of one history of a region.
+
+    A restore or recovery starts a new history. All methods may raise `ObjectStoreFailed`.
+    """
 
     store: ObjectStore
     prefix: str
@@ -108,7 +111,10 @@ class Timeline:
 
 
 async def find_timelines(store: ObjectStore) -> list[Timeline]:
-    """Returns the timelines in a store, which may be a whole archive, a region's directory in it, or one timeline."""
+    """Returns the timelines in a store: the directories that each hold one history of a region's snapshots and log.
+
+    The store's root may be a whole archive, one region's directory, or a single timeline.
+    """
 
     async def below(prefix: str) -> list[Timeline]:
         found = []
@@ -128,9 +134,10 @@ async def find_timelines(store: ObjectStore) -> list[Timeline]:
 
 
 def follow(index: LogIndex, segments: Sequence[ArchivedSegment]) -> SegmentPath:
-    """Returns the longest unbroken chain of segments that can be replayed on the state at `index`.
+    """Returns the longest unbroken chain of log segments that can be replayed on the state at the log index `index`.
 
-    Several nodes may continue the same segment. The region records one of these, and only that one gets successors.
+    Segments can overlap, because several nodes may upload a successor to the same segment. The region commits one of
+    those uploads through Raft, and later segments continue only that one.
     """
     successors: defaultdict[tuple[str, int], list[ArchivedSegment]] = defaultdict(list)
     for segment in segments:

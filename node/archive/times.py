@@ -1,6 +1,7 @@
 """Finds the position in the archived log that corresponds to a given time.
 
-Stamps are the region's clocks, so after wrong clocks a timeline may pass the same time more than once.
+The log's timestamps come from the region's clocks. If those were wrong and then set back, one time can correspond to
+several positions.
 """
 
 from collections.abc import Sequence

@@ -30,12 +30,11 @@ class ChainChecker:
         """The KMS keys with which the store has encrypted the checked snapshot and segments."""
 
     async def check(self, timeline: Timeline, chain: ArchiveChain, *, until: float = inf) -> ChainFault | None:
-        """Checks that the newest snapshot and the later segments exist and are intact.
+        """Checks that the newest snapshot and the later log segments exist and are intact. Returns the fault, if any.
 
-        Returns the fault, if any. Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises
-        `ObjectStoreFailed`.
-
-        It begins no segment after the time `until`, but abandons none either: a slow one may be a damaged one.
+        One call reads at most `PAGE_NAMES` segments, and the next call continues from there. No download of a segment
+        starts after the deadline `until`. One in progress is finished, because its slowness may be a sign of damage.
+        Raises `ObjectStoreFailed`.
         """
         listed = next((one for one in await timeline.snapshots() if one.snapshot == chain.snapshot), None)
         if listed is None or not listed.is_complete:
@@ -77,10 +76,11 @@ class ChainChecker:
 
 
 async def prune(store: ObjectStore, timeline: Timeline, chain: ArchiveChain, *, before: ClusterTime) -> int:
-    """Deletes the objects that only restores to a time before `before` need. Returns their number.
+    """Deletes the archived objects that are needed only to restore to a time earlier than `before`.
 
-    Snapshots go first, so that an interruption leaves none without its segments. The recorded chain always stays.
-    Raises `ObjectStoreFailed`.
+    Returns the number deleted. Snapshots are deleted before log segments, so that an interruption leaves no snapshot
+    without its segments. `chain`, the latest snapshot and the segments after it, is always kept. Raises
+    `ObjectStoreFailed`.
     """
     snapshots = await timeline.snapshots()
     aged = (one.snapshot for one in snapshots if one.is_complete and one.snapshot.time <= before)

@@ -1,4 +1,4 @@
-"""Checks all objects of a timeline and the links between them, without a key."""
+"""Verifies that archived snapshots and log segments are intact and have no gaps, without decrypting them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -28,7 +28,7 @@ class RestorableRange:
 
 @dataclass(slots=True)
 class TimelineReport:
-    """The result of checking one timeline."""
+    """The result of verifying one archived history of a region: the ranges that can be restored, and any problems."""
 
     newest: BackupHead | None = None
     """The header of the newest intact snapshot."""
@@ -47,12 +47,13 @@ async def verify_timeline(
     disk: Disk,
     progress: Progress,
 ) -> TimelineReport:
-    """Reads and verifies the listed snapshots and segments, and reports which points can be restored.
+    """Reads and verifies the listed snapshots and log segments, and reports which points can be restored.
 
     `path` is a scratch file for one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
 
-    A gap before a snapshot that begins a chain is no problem: a long outage or a new recovery key leaves one. Neither
-    is an incomplete snapshot that no segment names: its upload was interrupted.
+    Two findings are expected, and aren't reported as problems. One is a gap in the log before a snapshot with which
+    archiving restarted, as it does after a long outage or a change of the recovery key. The other is an incomplete
+    snapshot to which no segment refers, which an interrupted upload leaves.
     """
     report, heads = TimelineReport(), []
     complete = [listed for listed in snapshots if listed.is_complete]
@@ -87,7 +88,10 @@ async def verify_timeline(
 async def _read_segments(
     timeline: Timeline, segments: Sequence[ArchivedSegment], report: TimelineReport, progress: Progress
 ) -> tuple[dict[ArchivedSegment, int], set[ArchivedSnapshot]]:
-    """Returns the intact segments' times and the snapshots that they name. Adds a problem for each other segment."""
+    """Downloads and checks archived log segments, and adds a problem to `report` for each bad one.
+
+    Returns the timestamp of each intact segment, and the snapshots to which their headers refer.
+    """
     named: set[ArchivedSnapshot] = set()
     times: dict[ArchivedSegment, int] = {}
     origin, name = None, named_origin(timeline)[1]

@@ -59,7 +59,10 @@ class LinkDown(Exception):
 
 
 class _AttemptFailed(Exception):
-    """One node of the other region can't be used. `is_refusal` is true if it has given a lasting reason."""
+    """A request to one node of the other region has failed.
+
+    `is_refusal` is true if the node rejected it for a reason that isn't transient.
+    """
 
     def __init__(self, reason: str, *, is_refusal: bool = False) -> None:
         super().__init__(reason)
@@ -129,7 +132,10 @@ class LinkChannel:
         return response.content
 
     async def ping(self) -> None:
-        """Exchanges reports with the other region. Raises `LinkDown`."""
+        """Checks that the other region responds, and exchanges current addresses and replicated accounts with it.
+
+        Raises `LinkDown`.
+        """
         await self._with_failover(self._exchange_reports)
 
     async def aclose(self) -> None:

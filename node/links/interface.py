@@ -1,4 +1,4 @@
-"""The components that send and receive the payloads of links."""
+"""The interfaces between the links that connect regions and the code that replicates keys over those links."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,4 +1,7 @@
-"""A link's private keys: generates and opens them, signs with them, and wraps key material for the other region."""
+"""Generates and decrypts a region's private keys for a link to another region.
+
+This module also signs the link's messages, and wraps key material for the other region.
+"""
 
 from hashlib import sha256
 from typing import Final
@@ -55,7 +58,7 @@ def is_signed(keys: LinkKeys, signature: bytes, content: bytes) -> bool:
 
 
 class OpenLink:
-    """A snapshot of an accepted link to another region, with its private keys decrypted."""
+    """A link to another region that is ready for use: a copy of its stored record, with its private keys decrypted."""
 
     def __init__(
         self, own: RegionRecord, record: LinkRecord, peer: LinkPeer, *, keyring: Keyring, entropy: Entropy
@@ -83,7 +86,11 @@ class OpenLink:
         return self._signing_key.sign(content)
 
     def wrap(self, material: bytes, *, account: str, binding: bytes) -> bytes:
-        """Encrypts key material of `account` for the other region, which needs the same `binding` to unwrap it."""
+        """Encrypts key material of `account` under the other region's public key.
+
+        `binding` is authenticated context, like an encryption context: the other region must pass the same bytes to
+        unwrap the material.
+        """
         self.check_account(account)
         info = _wrap_info(self.here, self.there, account, binding)
         try:

@@ -43,7 +43,10 @@ def fingerprint(region: str, region_id: str, to_region: str, keys: LinkKeys) -> 
 
 
 def write_offer(own: RegionRecord, link: LinkRecord, addresses: tuple[str, ...], keyring: Keyring) -> str:
-    """Returns this region's offer for a link. `addresses` are its nodes' native ports."""
+    """Returns the signed document (offer) that an operator takes to another region to link it to this one.
+
+    `addresses` are those at which this region's nodes serve Keycluster's native protocol.
+    """
     offer = Offer(own.region, own.region_id, link.region, link.keys, link.accounts, addresses)
     content = msgspec.msgpack.encode(offer)
     signing_key, _ = open_link_keys(link, keyring)
@@ -51,9 +54,10 @@ def write_offer(own: RegionRecord, link: LinkRecord, addresses: tuple[str, ...],
 
 
 def read_offer(text: str, *, own: RegionRecord, peer_region: str, expected_fingerprint: str) -> tuple[LinkPeer, str]:
-    """Verifies the offer of `peer_region`. Returns its side of the link and its fingerprint.
+    """Verifies the signed document (offer) with which `peer_region` proposes a link to this region.
 
-    Raises ValidationException. The error doesn't show the offer's fingerprint, which would invite copying it.
+    Returns that region's details and the offer's fingerprint. Raises ValidationException. The error omits the actual
+    fingerprint, so that an operator can't just copy it from there instead of getting it from the other region.
     """
     offer = _parse(text)
     check_other_region(own, offer.region, offer.region_id)

@@ -1,6 +1,7 @@
-"""Builds this region's report for a linked region, and stores the reports that it receives.
+"""Builds and stores the reports in which linked regions keep each other informed about themselves.
 
-Reports keep each side's knowledge of the other's accounts, addresses and incarnation current.
+A report has the accounts that the sender replicates, its nodes' addresses, and its incarnation number, which tells a
+restored copy of the region from the original.
 """
 
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from keycluster.node.links.protocol import Report
 
 
 def own_addresses(state: StateReader) -> tuple[str, ...]:
-    """Returns the native ports of this region's nodes."""
+    """Returns the addresses at which linked regions reach this region's nodes, over Keycluster's native protocol."""
     members = (member for member in load_members(state) if member.state is not MemberState.REMOVED)
     return tuple(dict.fromkeys(member.native_address for member in members))[:ADDRESSES_MAX]
 
@@ -29,7 +30,11 @@ def own_report(link: OpenLink, view: StateView) -> Report:
 
 
 def check_incarnation(link: OpenLink, incarnation: int) -> None:
-    """Raises ConflictException if `incarnation` identifies a copy of the linked region that another has replaced."""
+    """Raises ConflictException if a message comes from an outdated copy of the linked region.
+
+    `incarnation` is the sender's fencing token. A region that is restored from a backup gets a new one when its
+    operator confirms the link.
+    """
     if link.record.is_superseded(incarnation):
         raise ConflictException(
             f"A restored or recovered copy of {link.region} has taken over its link to {link.own_region}. Stop one of "
@@ -38,7 +43,10 @@ def check_incarnation(link: OpenLink, incarnation: int) -> None:
 
 
 async def store_report(link: OpenLink, report: Report, *, node: NodeId, consensus: ServerConsensus) -> None:
-    """Commits the report if it is newer than the stored one and differs from it. Raises KmsError."""
+    """Stores, through Raft, the accounts and addresses that a linked region has reported about itself.
+
+    Does nothing unless the report is newer than the stored one and differs from it. Raises KmsError.
+    """
     old, now = link.peer, consensus.cluster_time() or TIME_MAX  # If the time is unknown, no date is in the future.
     takes_over = link.record.yields_to(report.incarnation, now=now, version=region_version(consensus.view))
     if not takes_over:

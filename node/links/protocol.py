@@ -52,7 +52,10 @@ class Open(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Report(Struct, frozen=True, array_like=True, tag=2):
-    """A message with the sender's accounts, addresses and incarnation number, as of `index` in its Raft log."""
+    """A message in which a region tells a linked one its addresses and replicated accounts, as of its log `index`.
+
+    `incarnation` is a number that tells a restored copy of the sending region from the original.
+    """
 
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     accounts: Accounts
@@ -100,7 +103,10 @@ class Session:
         self._received = 0
 
     def belongs_to(self, link: OpenLink) -> bool:
-        """Whether this session is still valid for `link`, which hasn't got new keys or been confirmed again since."""
+        """Whether this connection's handshake is still valid for the current state of the link between the regions.
+
+        It isn't once the link has new keys, or an operator has confirmed the link again, as after a restore.
+        """
         old = self._link
         return (link.here, link.there, link.record.incarnation) == (old.here, old.there, old.record.incarnation)
 

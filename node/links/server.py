@@ -1,8 +1,8 @@
-"""Serves linked regions on the native port (`protocol.py`).
+"""Serves connections from linked regions, on the port of Keycluster's native API (`protocol.py`).
 
-Until its first signature is verified, a client counts as unauthenticated, under the port's usual limits on connections,
-time and frame size. It costs one verification, and this node signs nothing for it. A linked region has a few
-connections, each with one request in flight.
+Until its first signature is verified, a client is subject to that port's limits for unauthenticated clients, on
+connections, time and frame size. Such a client can make this node verify one signature, but never create one. An
+authenticated region has a few connections, each with one request in flight.
 """
 
 from collections.abc import Awaitable, Callable
@@ -58,7 +58,7 @@ IDLE_S_MAX: Final = 60.0
 
 
 class LinkServer:
-    """Authenticates linked regions, and passes their payloads to the responder."""
+    """Authenticates connections from linked regions, and passes their requests to the `respond` callback."""
 
     def __init__(
         self,
@@ -71,7 +71,11 @@ class LinkServer:
         refusal: Callable[[Exception], KmsError],
         respond: Responder | None = None,
     ) -> None:
-        """Creates the server. `refusal` converts the responder's exceptions to errors for the other region."""
+        """Creates the server.
+
+        `respond` handles each request from a linked region. If it raises, `refusal` converts the exception to the error
+        that is sent back.
+        """
         self.respond = respond
         self._region = region
         self._node = node
@@ -89,9 +93,10 @@ class LinkServer:
         certificate_sha256: bytes,
         authenticated: Callable[[], Awaitable[None]],
     ) -> None:
-        """Serves a connection that began with `hello`. Raises KmsError with the reason for closing it.
+        """Serves a linked region's connection that began with `hello`. Raises KmsError with the reason for closing it.
 
-        The caller limits the time until `authenticated` is called, which may reject the connection too.
+        It calls `authenticated` once the client has proved its identity, and that callback may still reject the
+        connection. The caller must enforce a timeout on the handshake up to that point.
         """
         reader = FrameReader(stream)
         try:
@@ -203,7 +208,10 @@ class LinkServer:
         return open_link(self._consensus.view, region, keyring=self._keyring, entropy=self._entropy)
 
     def _current(self, region: str, session: Session) -> OpenLink:
-        """Returns the session's link as it is now. Raises KmsError if it has been removed, replaced or held."""
+        """Reloads the link to `region` from the replicated state, for a connection that is already open.
+
+        Raises KmsError if the link was removed or replaced since the handshake, or is paused after a restore.
+        """
         link = self._load(region)
         if link is None:
             raise self._unknown(region)

@@ -48,7 +48,10 @@ class _Health:
 
 
 class RegionLinks:
-    """The actor that drives links. It runs on every node, acts only on the leader, and is safe to restart."""
+    """Runs a task for each link to another region, which pings that region and replicates keys to it.
+
+    It is started on every node, acts only on the Raft leader, and is safe to restart.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,10 @@ class RegionLinks:
         consensus.watch_leader(self._watcher.ring)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Restarts a link's task whenever its row changes."""
+        """Keeps a task running for each open link while this node leads.
+
+        A task is restarted if its link's record changes.
+        """
         running: dict[LinkRecord, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
             task_status.started()

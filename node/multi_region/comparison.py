@@ -1,6 +1,7 @@
-"""Anti-entropy: finds the keys on which two linked regions disagree, without writing to either log.
+"""Anti-entropy: finds the multi-Region keys on which two linked regions disagree, without any Raft write.
 
-Each region sends a digest of what it believes the other's key to be, and then exchanges the keys that differ.
+For each key, a region sends a hash of the state that it believes the other region's copy to have. The regions then
+exchange the full state of the keys whose hashes don't match.
 """
 
 from hashlib import sha256
@@ -54,9 +55,9 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
 
 
 def _awaits_offer(shared: MultiRegion, region: str) -> bool:
-    """Whether this replica knows only that `region` was offered a replica too, and has never heard from it.
+    """Whether a third region began to replicate the key to `region`, but this replica has never heard from `region`.
 
-    The offer came from a third region, and may have been lost.
+    The request to create that replica may have been lost, so `region` may not have the key.
     """
     if shared.roster is None or shared.config.primary in (shared.region, region):
         return False
@@ -64,9 +65,9 @@ def _awaits_offer(shared: MultiRegion, region: str) -> bool:
 
 
 def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: Compare) -> Differences:
-    """Responds to another region's hashes of keys with those keys that differ here.
+    """Handles another region's list of hashes of multi-Region keys, and returns the keys whose hash differs here.
 
-    Keys of accounts that the link doesn't list count as absent.
+    A key is treated as nonexistent if the link isn't allowed to replicate its account.
     """
 
     def digest_of(key_id: KeyId) -> bytes:
@@ -81,10 +82,10 @@ def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: C
 
 
 def _digest(key: KeyRecord, clock: int, link: LinkRecord, peer: LinkPeer) -> bytes:
-    """Returns the hash of a key's state that two regions compare.
+    """Returns the hash of a multi-Region key's state that two regions compare to detect a disagreement.
 
-    `clock` is that of the responding region's key. The hash includes the key's lineage, a random id, so that a stranger
-    can't test guesses about the rest.
+    Both sides pass as `clock` the logical clock of the key's copy in the responding region. The hash is salted with a
+    random id that only the key's regions know (its lineage), so that no other region can test guesses about the state.
     """
     shared = shared_of(key)
     agreed = (shared.config.rank, sorted(material_ids(key))) if shared.shares_with(link.region, peer.region_id) else ()

@@ -1,4 +1,8 @@
-"""The payloads that linked regions exchange, and their conversion from rows and into commands. Nothing here waits."""
+"""The messages in which linked regions replicate multi-Region keys.
+
+The functions here build messages from stored keys, and convert received messages to Raft commands. They are all
+synchronous, and send nothing themselves.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final
@@ -40,7 +44,7 @@ COMPARED_MAX: Final = 64
 
 
 class KeyMessage(Part, frozen=True):
-    """One key's part of a request or a response."""
+    """The part of a request or response between regions that concerns one multi-Region key."""
 
     account: AccountId
     key_id: KeyId
@@ -51,13 +55,16 @@ class KeyMessage(Part, frozen=True):
 
 
 class Exchange(Part, frozen=True, tag=1):
-    """A request or response with the state of several keys. A response covers the first one or more requested keys."""
+    """A request or response in which a region sends another its state of several multi-Region keys.
+
+    A response may cover only a prefix of the requested keys, but has at least one.
+    """
 
     keys: tuple[KeyMessage, ...]
 
 
 class ListKeys(Part, frozen=True, tag=2):
-    """Requests a page of the keys whose configuration lists the sender."""
+    """Asks a linked region for a page of the multi-Region keys that it shares with the requesting region."""
 
     after: str
 
@@ -68,7 +75,10 @@ class KeyList(Part, frozen=True, tag=3):
 
 
 class Compare(Part, frozen=True, tag=4):
-    """Asks which of these keys differ from the sender's knowledge of them. A region of version 3 rejects it."""
+    """Sends a linked region the expected hash of each of these keys, and asks which hashes don't match its copies.
+
+    A region that still runs the older region version 3 doesn't support this request, and rejects it.
+    """
 
     keys: Annotated[tuple[tuple[KeyId, bytes], ...], Meta(max_length=COMPARED_MAX)]  # Each key's id and digest.
 
@@ -112,10 +122,11 @@ def batch(messages: Iterable[KeyMessage]) -> Exchange:
 def request_for(
     state: StateReader, region: str, peer: LinkPeer, account: AccountId, key_id: KeyId, *, knows_lineage: bool = False
 ) -> KeyMessage:
-    """Returns the message that tells `region` this key's state, or only its id if that region may not know more.
+    """Builds the message that sends a multi-Region key's state to `region`.
 
-    `knows_lineage` says that the region has presented the random id that related keys share, so that the state reveals
-    nothing new.
+    The message only identifies the key if it doesn't exist here, or if `region` isn't entitled to its state.
+    `knows_lineage` skips the check of that entitlement. It means that `region` has presented the random id which only
+    holders of the key know, so the state reveals nothing new.
     """
     key = load_key(state, key_id)
     if key is None or not is_related(key, account, None):
@@ -134,7 +145,11 @@ def response_to(
     wrap: Callable[[KeyRecord, BackingKey], bytes],
     limit: int,
 ) -> KeyMessage:
-    """Returns the response to a request that has been applied, with at most `limit` materials."""
+    """Builds the response to another region's message about a key, after that message has been merged here.
+
+    The response has this region's state of the key. If the requester is entitled to the key's material, the response
+    also has up to `limit` versions that the requester lacks, encrypted by `wrap`.
+    """
     key = load_key(state, request.key_id)
     if key is None or request.report is None or not is_related(key, request.account, request.report):
         return KeyMessage(request.account, request.key_id)
@@ -163,7 +178,7 @@ def _describe(state: StateReader, key: KeyRecord, region: str, peer: LinkPeer, i
 
 
 def key_list(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str) -> KeyList:
-    """Returns the response to `ListKeys`."""
+    """Returns a page of the multi-Region keys that are shared with the linked region, in response to `ListKeys`."""
     page = related_keys(state, link.region, after=after, limit=LISTED_MAX)
     keys = (key for key_id in page if (key := load_key(state, key_id)) and link.allows(key.account))
     shown = (key for key in keys if shared_of(key).reports_to(link.region, peer.region_id))
@@ -181,7 +196,10 @@ def command_for(
     seal: Callable[[KeyRecord, SharedMaterial], bytes],
     acknowledges: LogIndex,
 ) -> ReceiveKeyReport:
-    """Returns the command that merges a message from `peer`. `seal` turns wrapped material into a key token."""
+    """Converts another region's message about a key to the Raft command that merges it into this region's state.
+
+    `seal` re-encrypts each received key material for storage in this region.
+    """
     key = load_key(state, message.key_id)
     materials: tuple[SharedMaterial, ...] = ()
     known: set[bytes] = set()
@@ -202,7 +220,10 @@ def command_for(
 
 
 def _without_later_fields(report: KeyReport, version: int) -> KeyReport:
-    """Until its upgrade is complete, a region ignores the fields of later versions, as the older release does."""
+    """Returns another region's report of a key without the fields that are newer than this region's `version`.
+
+    During a rolling upgrade, upgraded nodes must ignore those fields, as the nodes on the older release do.
+    """
     if version < features.ANNOUNCED_DELETIONS.since:
         report = replace(report, is_pending_deletion=False)
     if version >= features.ROSTERS.since:

@@ -61,7 +61,9 @@ class ProblemMonitor:
         return {(cause.name.lower(), region): len(rows) for (cause, region), rows in self._keys.items()}
 
     def warnings(self) -> tuple[str, ...]:
-        """Returns a line for each problem, with its first keys and the remedy."""
+        """Returns a warning for each kind of problem and region, with the first few affected keys and the
+        remedy.
+        """
         order = list(Cause)
         return tuple(map(self._warning, sorted(self._keys, key=lambda one: (order.index(one.cause), one.region))))
 

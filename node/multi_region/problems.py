@@ -85,9 +85,9 @@ class Problem(NamedTuple):
 
 
 def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
-    """Returns the key's disagreements with other regions, except those that a queued message may still resolve.
+    """Returns the key's disagreements with its copies in other regions.
 
-    Those show as the link's lag instead.
+    It omits those that an update which is still queued may resolve, because they are reported as replication lag.
     """
     shared = shared_of(key)
     if key.state is KeyState.PENDING_DELETION or is_restoring(state, key.account):
@@ -118,9 +118,10 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
 
 
 def lost_copy_of(key: KeyRecord) -> str:
-    """Returns the region whose loss has left the key without any other copy, or "".
+    """Returns the region whose loss has left this multi-Region key without any other copy, or "".
 
-    A region that the key still lists is reported as another problem instead.
+    It also returns "" for a key that is pending deletion, and for one that still lists other regions, whose loss a
+    different warning reports.
     """
     shared = shared_of(key)
     return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
@@ -184,7 +185,7 @@ def _material_faults(key: KeyRecord, *, is_settled: bool) -> Iterator[Cause]:
 
 
 def _lacks_material(key: KeyRecord) -> bool:
-    """Whether the configuration or a member's report has named material that the key doesn't know."""
+    """Whether this region lacks a version of the key's material that the primary or another region has announced."""
     shared = shared_of(key)
     config = shared.config
     if config.current not in (b"", *bound_ids(key)) or (config.pending and not key.backing_key(config.pending)):

@@ -1,4 +1,7 @@
-"""Applies a linked region's messages, and responds to its requests. Material is in the clear only in memory here."""
+"""Applies a linked region's messages about multi-Region keys, and responds to its requests.
+
+Key material is re-encrypted between its stored form and its form in transit, and is in plaintext only in memory.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -77,7 +80,10 @@ class KeyReceiver:
     async def merge(
         self, link: OpenLink, keys: Sequence[KeyMessage], acknowledged: Sequence[LogIndex]
     ) -> list[KmsError | None]:
-        """Proposes a command for each message, concurrently. Returns each one's error, or None if it was applied."""
+        """Merges a linked region's messages about keys into this region's state, with concurrent Raft proposals.
+
+        Returns, for each message, its error or None if it was applied.
+        """
         errors: list[KmsError | None] = [DependencyTimeoutException("The command timed out.")] * len(keys)
 
         async def merge_one(place: int) -> None:
@@ -97,7 +103,7 @@ class KeyReceiver:
     async def _limit_rate(self, region: str, keys: Sequence[KeyMessage]) -> None:
         """Waits until the sending region's rate limit allows these messages.
 
-        Few can wait, because each of a link's connections has one request in flight.
+        The number of waiting requests is small, because a region's few connections each have only one in flight.
         """
         while (free_at := self._busy_until.get(region, -inf) - BURST_S) > trio.current_time():  # noqa: ASYNC110
             await trio.sleep_until(free_at)

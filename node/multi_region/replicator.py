@@ -1,4 +1,8 @@
-"""Sends the queued multi-Region keys over a link, compares all of them, and fetches the writes that a restore lost."""
+"""Replicates multi-Region keys to a linked region.
+
+It sends the keys that have changed, periodically compares all keys with that region, and after a restore fetches the
+writes that this region has lost.
+"""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -58,7 +62,7 @@ log = structlog.get_logger(__name__)
 class KeyReplicator:
     """Sends multi-Region keys' state to linked regions.
 
-    All of its work is in the replicated state, so it can be cancelled at any time.
+    Its queue of keys to send is in the Raft-replicated state, so cancelling it at any time loses no update.
     """
 
     def __init__(self, *, node: NodeId, consensus: Consensus, keyring: Keyring, entropy: Entropy) -> None:
@@ -183,7 +187,11 @@ class KeyReplicator:
     async def _exchange(
         self, channel: LinkChannel, keys: list[tuple[AccountId, KeyId]], *, knows_lineage: bool = False
     ) -> list[tuple[KeyMessage, KmsError | None]]:
-        """Exchanges the first one or more of the keys. Returns each response, with its error if it wasn't merged."""
+        """Sends the linked region the state of as many of `keys` as fit into a request, and merges its responses.
+
+        That region may respond for only the first few keys. Returns each response with its error, or with None if it
+        was merged.
+        """
         view, region, link = self._consensus.view, channel.region, channel.link
         requests = messages.batch(
             messages.request_for(view, region, link.peer, *key, knows_lineage=knows_lineage) for key in keys
@@ -214,7 +222,10 @@ class KeyReplicator:
         return response
 
     async def catch_up(self, channel: LinkChannel) -> None:
-        """Fetches every key that either side lists as related. Merging queues it, so the other side hears of it too."""
+        """Fetches the linked region's state of every key that either region believes they share, as after a restore.
+
+        Merging a fetched key also queues it for sending, so the linked region learns this region's state too.
+        """
         region, after = channel.region, ""
         while page := related_keys(self._consensus.view, region, after=after, limit=KEYS_MAX):
             await self._fetch(channel, page)
@@ -229,10 +240,11 @@ class KeyReplicator:
             after = listed.next
 
     def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
-        """Whether this region has forgotten that `region` was offered a replica of the key, as after a restore.
+        """Whether `region` has a copy of this key that this region has no record of, as can happen after a restore.
 
-        That region must have presented `lineage`, the random id that related keys share. Otherwise a request would
-        reveal that id, with which any region could claim to be a forgotten member.
+        As proof, `region` must have presented the right `lineage`, a random id that only holders of the key know. The
+        proof is required because this region's next request contains that id, with which any region could pose as a
+        forgotten replica.
         """
         view = self._consensus.view
         key = load_key(view, key_id)
@@ -241,7 +253,10 @@ class KeyReplicator:
         return view.get(Table.RELATED_KEYS, region_key_row(region, key_id)) is None
 
     async def _fetch(self, channel: LinkChannel, key_ids: list[KeyId], *, knows_lineage: bool = False) -> None:
-        """Exchanges those of the keys that this region has, until it has all of the other region's material."""
+        """Synchronises these keys with the linked region, repeating until all of their material has been fetched.
+
+        Keys that don't exist in this region are skipped.
+        """
         view, link = self._consensus.view, channel.link
         records = (load_key(view, key_id) for key_id in key_ids)
         keys = [
@@ -261,9 +276,9 @@ class KeyReplicator:
                     keys.remove(key)
 
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
-        """Returns the ids of the key's materials that this region would report as known.
+        """Returns the ids of the key's material versions that a request to the linked region would list as known here.
 
-        Unless they change, another request would bring nothing new.
+        If a request leaves this set unchanged, repeating it would fetch nothing new, so the caller can stop.
         """
         return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)
 

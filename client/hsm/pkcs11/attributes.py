@@ -1,7 +1,8 @@
 """Presents an HSM's keys, certificates and data as PKCS #11 objects.
 
-A key pair is one object in the HSM and two here. The HSM knows an object's label, id and usage. Other attributes that
-an application may set are stored in `Attributes.extra`, as `Extra`.
+The HSM stores a key pair as one object, which PKCS #11 shows as two: a private and a public key. The HSM interprets
+only an object's label, id and usage. This library encodes the other attributes that an application may set (`Extra`),
+and the HSM stores them as opaque bytes (`Attributes.extra`).
 """
 
 from contextlib import suppress
@@ -106,7 +107,7 @@ def number(template: Template, attribute: int) -> int:
 
 
 def defaults(object_class: CKO) -> Template:
-    """Returns the attributes that all objects of a class have, for a session object."""
+    """Returns the default PKCS #11 attributes for objects of this class. CKA_TOKEN is false."""
     return {CKA.CLASS: object_class, CKA.TOKEN: False, **_FIXED[object_class], **SETTABLE[object_class]}
 
 

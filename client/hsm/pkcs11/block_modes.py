@@ -1,6 +1,7 @@
 """AES-CBC and AES-CTR for input of any length.
 
-The HSMs keep no state, and encrypt at most `DATA_BYTES_MAX` at a time. This process chains the parts, and pads.
+An HSM encrypts at most `DATA_BYTES_MAX` bytes per request, and keeps no state between requests. So this module splits
+the input, carries the IV or counter from one request to the next, and handles the padding.
 """
 
 from dataclasses import dataclass, field, replace

@@ -66,16 +66,21 @@ T = TypeVar("T")
 
 
 class PendingUse(NamedTuple):
-    """A call that needs an operation from an HSM, and perhaps another after it. The server batches these."""
+    """A PKCS #11 call that is suspended until an HSM has performed the key operation `request`.
+
+    The server sends such requests in batches. It passes each result to `finish`, which returns the call's output, or
+    another `PendingUse` if the call needs a further operation.
+    """
 
     request: UseKey
     finish: Callable[[bytes | Exception], "Values | PendingUse"]
 
 
 class UnlistedHandle(Exception):
-    """Raised for an object handle that this process doesn't know, but that may come from another process.
+    """Raised for an object handle that isn't in this process's cache, but may refer to an object in the HSMs.
 
-    The server then calls `list_objects`, and repeats the call once.
+    The application may have got the handle in another process. So the PKCS #11 server refreshes the cache
+    (`list_objects`), and retries the call once.
     """
 
     def __init__(self, code: CKR) -> None:
@@ -416,7 +421,10 @@ class Library:
         return ()
 
     def _take(self, function: CKF, handle: int) -> tuple[Session, ActiveOperation]:
-        """Removes the operation from its session, because any error ends it. The caller puts it back to continue."""
+        """Removes the active operation, such as a signature, from its session, and returns both.
+
+        PKCS #11 terminates an operation on an error. So the caller puts the operation back only if it is to continue.
+        """
         session = self._session(handle)
         operation = session.operations.pop(function, None)
         if operation is None:
@@ -424,7 +432,7 @@ class Library:
         return session, operation
 
     def _update(self, function: CKF, handle: int, data: bytes) -> Values:
-        """Adds input to an operation that has no output before its end."""
+        """Implements the Update calls that take input and return no output, such as C_SignUpdate."""
         self._step(function, handle, data, 0, is_last=False)
         return ()
 
@@ -435,7 +443,11 @@ class Library:
     def _step(
         self, function: CKF, handle: int, data: bytes | None, capacity: int | None, *, is_last: bool
     ) -> Values | PendingUse:
-        """Continues or ends an operation. Nothing changes if the caller's buffer is missing or too small."""
+        """Feeds `data` to the session's active cryptographic operation, and finishes the operation if `is_last`.
+
+        `capacity` is the size of the application's output buffer. If that buffer is missing or too small, only the
+        required length is returned, and the application can repeat the call.
+        """
         session, operation = self._take(function, handle)
         operation.continue_as(is_multi_part=data is None or not is_last)
         size = operation.state.output_bytes(len(data or b""), is_last=is_last)
@@ -457,7 +469,11 @@ class Library:
     def _drive(
         self, steps: Steps[T], respond: Callable[[T], Values], result: bytes | Exception | None = None
     ) -> Values | PendingUse:
-        """Resumes a computation with the result of its last request, and runs it up to its next one."""
+        """Advances `steps`, a generator that yields requests for an HSM, by sending it the last request's `result`.
+
+        If it yields another request, this returns a `PendingUse` for the server to send. If it finishes, `respond`
+        converts its return value to the PKCS #11 call's output.
+        """
         if isinstance(result, HsmRefusal) and result.code is HsmCode.KEY_NOT_FOUND:
             raise Pkcs11Error(CKR.KEY_HANDLE_INVALID, "the key was deleted, or is no longer shared with this user")
         try:

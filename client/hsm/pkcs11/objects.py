@@ -39,9 +39,9 @@ _TOKEN_HANDLE: Final = 1 << 60
 
 
 class ObjectTable:
-    """Maps handles to PKCS #11 objects, and creates, finds and destroys them.
+    """Maps handles to PKCS #11 objects, and creates, finds and destroys the objects.
 
-    It is thread-safe. Only `get` never waits for an HSM.
+    It is thread-safe. `get` only reads the cache; other methods may block on a request to an HSM.
     """
 
     def __init__(self, client: HsmClient, aes_mechanisms: tuple[int, ...] = ()) -> None:
@@ -58,15 +58,15 @@ class ObjectTable:
         return self._token.get(handle) or self._local.get(handle)
 
     def may_be_unlisted(self, handle: int) -> bool:
-        """Returns whether `refresh` could make this handle valid."""
+        """Whether the handle isn't in the cache but has the form of a token object's, so `refresh` might find it."""
         return handle >> 60 == 1 and self.get(handle) is None
 
     def expire(self) -> None:
-        """Makes the next search list the objects again."""
+        """Marks the cache of objects as stale, so that the next search reloads it from the HSMs."""
         self._listed_at = -CACHE_S
 
     def refresh(self) -> bool:
-        """Lists the objects again. Returns whether the list is complete."""
+        """Reloads the cache of objects from the HSMs. Returns False if the HSM's list may be missing objects."""
         with self._lock:
             listed_at, objects = time.monotonic(), {}
             listing = self._client.listing()
@@ -123,7 +123,11 @@ class ObjectTable:
         return self._add_local(session, replace(public_key, stored=None)), handle
 
     def create(self, session: int, template: Template) -> int:
-        """Creates an object. A key for the HSMs is wrapped here, so that only a token can read it."""
+        """Creates an object from a template, for C_CreateObject.
+
+        Key material that is to be stored in the HSMs is first wrapped in this process, so that only an HSM's token can
+        read it.
+        """
         object_class, is_token = templates.class_of(template), template.get(CKA.TOKEN)
         templates.check_new(template, object_class)
         is_hidden_aes = template.get(CKA.KEY_TYPE) == CKK.AES and not template.get(CKA.EXTRACTABLE)
@@ -186,7 +190,11 @@ class ObjectTable:
         return _handle(source.stored)
 
     def _attach(self, created: Pkcs11Object, own: Chosen) -> int | None:
-        """Stores a public key as part of its private key, if the user has that. Returns its handle."""
+        """Stores a new public key's attributes (`own`) with the matching private key in the HSMs, to form a pair.
+
+        Returns the public key's handle. Returns None if `created` isn't a public key, or the user owns no matching
+        private key.
+        """
         if created.object_class is not CKO.PUBLIC_KEY:
             return None
         wanted: Template = {CKA.CLASS: CKO.PRIVATE_KEY, CKA.TOKEN: True}
@@ -272,7 +280,11 @@ class ObjectTable:
         self._local.pop(handle, None)
 
     def _write(self, info: ObjectInfo, own: Chosen, public_key: Chosen | None) -> ObjectInfo:
-        """Replaces the attributes in the HSMs. A session key becomes a token object."""
+        """Replaces an object's attributes in the HSMs and in the cache, and returns the updated object.
+
+        `own` has the object's new attributes, and `public_key` those of its public half, if any. The object is always
+        stored as persistent (CKA_TOKEN), even if it was a session key.
+        """
         attributes = templates.stored_attributes(own, public_key, is_session_key=False)
         self._client.set_attributes(info.name, attributes)
         info = structs.replace(info, attributes=attributes)
@@ -295,9 +307,9 @@ class ObjectTable:
 
 
 def _handle(info: ObjectInfo) -> int:
-    """Returns an object's PKCS #11 handle: an even number with 56 bits of its name.
+    """Derives an object's PKCS #11 handle from 56 bits of its unique name in the HSMs.
 
-    The handle of a pair's public key is the next number.
+    The handle is even, which leaves handle + 1 for the public key of a key pair.
     """
     return _TOKEN_HANDLE | int.from_bytes(info.name[-7:]) << 1
 

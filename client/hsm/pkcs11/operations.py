@@ -54,7 +54,11 @@ _PERMISSIONS: Final = {
 
 @dataclass(slots=True)
 class WholeInput:
-    """Collects or hashes the input. All output comes from the last call, so none precedes its authentication."""
+    """The state of a cryptographic operation that needs all of its input before it produces any output.
+
+    Update calls only buffer or hash the input, and the last call computes the result. So an authenticated decryption
+    returns no plaintext before it has verified the tag.
+    """
 
     compute: Callable[[bytes], bytes | UseKey]
     """The function that computes the result, or the request for an HSM, from the whole input or its digest.
@@ -103,7 +107,10 @@ class WholeInput:
         return result if isinstance(result, bytes) else (yield result)
 
     def _input_with(self, last: bytes) -> bytes:
-        """Returns the input or its digest. It changes nothing, because the caller may retry with a larger buffer."""
+        """Returns all input so far followed by `last`, or the digest of that if the mechanism hashes its input.
+
+        The operation's state is left unchanged, because the application may repeat its call with a larger buffer.
+        """
         if self.hasher is None:
             return self._collected + last
         hasher = self.hasher.copy()

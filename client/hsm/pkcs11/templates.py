@@ -67,7 +67,7 @@ def class_of(template: Template) -> CKO:
 
 
 def check_new(template: Template, object_class: CKO, key_type: CKK | None = None) -> None:
-    """Rejects a template that the new object couldn't honour."""
+    """Raises `Pkcs11Error` if the template asks for attributes that a new object of this kind can't have."""
     if template.get(CKA.CLASS, object_class) != object_class:
         raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "CKA_CLASS doesn't fit the mechanism")
     if key_type is not None and template.get(CKA.KEY_TYPE, key_type) != key_type:
@@ -82,7 +82,7 @@ def check_new(template: Template, object_class: CKO, key_type: CKK | None = None
 
 
 def changes_to(target: Pkcs11Object, template: Template, *, is_copy: bool = False) -> Template:
-    """Returns the attributes that the template changes, if they may be changed."""
+    """Returns the template's attributes that differ from `target`'s. Raises `Pkcs11Error` for a forbidden change."""
     changes = {key: value for key, value in template.items() if not target.matches({key: value})}
     for attribute, value in changes.items():
         if attribute not in target.attributes and not target.is_sensitive(attribute):
@@ -105,13 +105,17 @@ def _check_values(template: Template) -> None:
 
 
 def chosen(template: Template, object_class: CKO) -> Chosen:
-    """Returns the attributes of the template that an application may choose freely."""
+    """Filters a template down to the attributes that an application may set to any value, such as CKA_LABEL."""
     settable = SETTABLE[object_class]
     return {int(key): value for key, value in template.items() if key in settable and not isinstance(value, tuple)}
 
 
 def stored_attributes(own: Chosen, public_key: Chosen | None, *, is_session_key: bool) -> Attributes:
-    """Returns the form in which the HSM stores the chosen attributes of an object, and of its public key."""
+    """Converts the PKCS #11 attributes that an application has set to the form in which the HSMs store them.
+
+    `own` has the object's attributes, and `public_key` those of its public half if it is a key pair. Raises
+    `Pkcs11Error` if they are too large, or the label isn't UTF-8.
+    """
     names: Template = {key: own.get(key, b"") for key in (CKA.LABEL, CKA.ID)}
     try:
         label = _bytes(names, CKA.LABEL).decode()
@@ -131,7 +135,10 @@ def stored_attributes(own: Chosen, public_key: Chosen | None, *, is_session_key:
 
 
 def usage_of(template: Template, key_type: KeyType) -> Usage:
-    """Returns the usages that the template enables. If it enables none, returns all that it doesn't disable."""
+    """Returns a new key's permitted operations, from the template's flags such as CKA_SIGN and CKA_DECRYPT.
+
+    If the template sets none of them to true, the key gets all that the template doesn't set to false.
+    """
     if template.get(CKA.EXTRACTABLE):
         raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "keys can't leave the HSMs, so CKA_EXTRACTABLE must be false")
     possible = {key: usage for key, usage in USAGE_ATTRIBUTES.items() if usage in possible_usage(key_type)}
@@ -143,7 +150,7 @@ def usage_of(template: Template, key_type: KeyType) -> Usage:
 
 
 def mechanisms_of(template: Template, key_type: KeyType) -> tuple[int, ...]:
-    """Returns the template's CKA_ALLOWED_MECHANISMS, which is empty for the default."""
+    """Returns the template's CKA_ALLOWED_MECHANISMS. An empty result means that the key gets the default ones."""
     listed = template.get(CKA.ALLOWED_MECHANISMS, ())
     if not isinstance(listed, tuple) or len(listed) > MECHANISMS_MAX or any(each >> 32 for each in listed):
         raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, f"a key can list at most {MECHANISMS_MAX} valid mechanisms")

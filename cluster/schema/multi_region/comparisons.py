@@ -1,8 +1,11 @@
 """Records whether this region has compared its multi-Region keys with each linked region since they lost contact.
 
-Meanwhile the other region may have promoted its replicas and rotated them. A comparison counts only in the Raft term of
-the leader that made it. So it ends with every restart of this region, before any node serves again, and needs no write.
-The leader ends it when the link fails, and right after a pause of its own.
+While they were out of contact, the other region may have promoted its replicas and rotated them. Until the comparison,
+this region may therefore lack key material without knowing it.
+
+A recorded comparison is valid only in the Raft term of the leader that made it. So a restart of this region invalidates
+it without a write, before any node serves again. The leader also invalidates it when the link fails, and when the
+leader's process resumes from a pause.
 """
 
 from typing import ClassVar, Final
@@ -37,9 +40,10 @@ def is_compared(state: StateReader, region: str, term: Term) -> bool:
 
 
 def uncompared_regions(state: StateReader, account: str, term: Term) -> list[str]:
-    """Returns the account's linked regions with which the leader of `term` hasn't compared keys since losing contact.
+    """Returns the linked regions that may have key material of this account which this region hasn't heard of.
 
-    Those with an inactive link count too. They may have key material of which this region hasn't even heard.
+    These are the regions whose link is inactive, and those with which the Raft leader of `term` hasn't compared the
+    multi-Region keys since it last lost contact with them.
     """
     if region_version(state) < features.FAILBACK.since:
         return []

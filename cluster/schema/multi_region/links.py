@@ -1,4 +1,7 @@
-"""Links to other regions, from version 3 on (docs/internals/decisions/region-links.md).
+"""The stored records and commands for links, over which two regions replicate multi-Region keys.
+
+Links exist from region version 3 on (docs/internals/decisions/region-links.md). A link has these states, of which HELD
+means that it is paused until an operator confirms it:
 
     OFFERED ── accept ──▶ SYNCING ── caught up ──▶ ACTIVE
                            ▲   └──── restore, recover ──┴──▶ HELD
@@ -48,16 +51,17 @@ class LinkState(StrEnum):
 
 
 class LinkKeys(Record, frozen=True):
-    """The public keys of one side of a link."""
+    """One region's public keys for a link to another: to verify its messages, and to wrap key material for it."""
 
     signing: bytes  # Ed25519.
     wrap: bytes  # The hybrid of X25519 and ML-KEM-768, for HPKE.
 
 
 class LinkPeer(Record, frozen=True):
-    """The region at the other end of a link.
+    """The stored description of the region at the other end of a replication link.
 
-    Its id and public keys come from the offer that the operators exchanged. It reports the other fields over the link.
+    Its id and public keys are fixed when the operators set the link up. That region keeps the other fields, such as its
+    accounts and addresses, up to date through messages over the link.
     """
 
     region_id: str
@@ -69,7 +73,7 @@ class LinkPeer(Record, frozen=True):
 
 
 class LinkRecord(Record, frozen=True):
-    """This region's side of a link."""
+    """This region's stored keys, settings and state for a link, over which it replicates keys with another region."""
 
     region: str  # The other region's name.
     state: LinkState
@@ -102,19 +106,22 @@ class LinkRecord(Record, frozen=True):
         return self.addresses or (() if self.peer is None else self.peer.addresses)
 
     def is_superseded(self, incarnation: int) -> bool:
-        """Whether `incarnation` identifies an outdated copy of the linked region.
+        """Whether a message with this incarnation number comes from an outdated copy of the linked region.
 
-        A copy is outdated once another one, restored from a backup for example, has confirmed the link.
+        A region gets a new incarnation number whenever its operator confirms the link, for example after restoring the
+        region from a backup. That makes any other running copy of the region outdated.
         """
         return incarnation in self.replaced_incarnations or (
             self.peer is not None and incarnation < self.peer.incarnation
         )
 
     def yields_to(self, incarnation: int, *, now: int, version: int) -> bool:
-        """Whether the copy of the linked region that `incarnation` identifies may replace the copy that is stored.
+        """Whether a copy of the linked region, such as a restored one, may take the link over from the known copy.
 
-        Incarnations are ordered by their dates, but a date in the future proves nothing. Otherwise: B confirms the link
-        while its clocks are a year fast, and is later restored from an older backup. It is refused for a year.
+        `incarnation` identifies the copy by the time at which its operator accepted or confirmed the link. The later
+        time normally wins, but a stored time in the future doesn't count. Without that exception, a region that
+        confirmed the link while its clocks were a year fast, and was then restored from an older backup, would be
+        refused for a year.
         """
         if self.peer is None or incarnation in (self.peer.incarnation, *self.replaced_incarnations):
             return False
@@ -147,9 +154,10 @@ def load_links(state: StateReader) -> list[LinkRecord]:
 
 
 def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
-    """Returns the link to `region`. Raises ValidationException unless it is active, and both sides list the account.
+    """Returns the link to `region`, if it is active and both regions allow it to replicate the account's keys.
 
-    The errors go to tenants, so a link for other accounts is reported like a missing one.
+    Raises ValidationException otherwise. Tenants see that error, so it doesn't reveal whether a link exists for other
+    accounts.
     """
     link = load_link(state, region)
     if link is None or link.peer is None or not link.allows(account):
@@ -167,7 +175,10 @@ def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
 
 
 class OfferRegionLink(Body, frozen=True, tag=220):
-    """Creates this region's side of a link, with new keys. If it exists already, it keeps its keys."""
+    """An operator's command that begins to link this region to another, by storing new key pairs for the link.
+
+    If a link to that region exists already, it keeps its key pairs.
+    """
 
     since: ClassVar[int] = features.REGION_LINKS.since
 
@@ -181,7 +192,10 @@ class OfferRegionLink(Body, frozen=True, tag=220):
 
 
 class AcceptRegionLink(Body, frozen=True, tag=221):
-    """Pins the other region's keys. The proposer has verified its offer against `fingerprint`."""
+    """An operator's command that accepts another region's offer of a link, and pins that region's public keys.
+
+    The node that proposes the command has already checked the offer against the operator's `fingerprint`.
+    """
 
     since: ClassVar[int] = features.REGION_LINKS.since
 
@@ -211,9 +225,10 @@ class RemoveRegionLink(Body, frozen=True, tag=223):
 
 
 class ConfirmRegionLink(Body, frozen=True, tag=224):
-    """An operator's command that makes this copy of the region the link's owner, as is needed after a restore.
+    """An operator's command that resumes the link to another region, as is needed after a restore of this region.
 
-    The link gets a new incarnation number, and the linked region then rejects any other copy.
+    It gives this side of the link a new incarnation number, which acts as a fencing token: the linked region then
+    rejects any other copy of this region that is still running.
     """
 
     since: ClassVar[int] = features.REGION_LINKS.since
@@ -232,7 +247,11 @@ class ActivateRegionLink(Body, frozen=True, tag=225):
 
 
 class UpdateLinkedRegion(Body, frozen=True, tag=226):
-    """An internal command that stores a linked region's new accounts, addresses or incarnation number."""
+    """An internal command that stores the details which a linked region has reported about itself.
+
+    These are the accounts that it replicates, its addresses, and its incarnation number, which tells a restored copy of
+    that region from the original.
+    """
 
     since: ClassVar[int] = features.REGION_LINKS.since
 

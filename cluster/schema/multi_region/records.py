@@ -38,7 +38,10 @@ _TIME_BYTES: Final = 8
 
 
 class KeyUpdateRecord(Record, frozen=True):
-    """A key whose state another region hasn't acknowledged. The row outlives the key, to report its deletion."""
+    """A queue entry for a multi-Region key whose latest state another region hasn't acknowledged.
+
+    The entry remains if the key is deleted, so that the other region learns of the deletion.
+    """
 
     account: AccountId
     since: ClusterTime
@@ -68,7 +71,10 @@ def rotates_itself(key: KeyRecord) -> bool:
 
 
 def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
-    """Whether all related keys, except those in lost regions, have reported that they have this pending material."""
+    """Whether all of the key's replicas have reported that they have the new material of a pending rotation.
+
+    Regions that a forced promotion of a replica has marked as lost aren't waited for.
+    """
     shared = key.multi_region
     if shared is None:
         return True
@@ -77,7 +83,10 @@ def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
 
 
 def ready_material(key: KeyRecord) -> bytes:
-    """Returns the id of the key's next material if this region has it and needn't wait for its archive, or else b""."""
+    """Returns the id of the material to which a multi-Region key is rotating, if this region is ready to use it.
+
+    Returns b"" if this region lacks the material, or must first write it to its archive (its continuous backup).
+    """
     pending = None if key.multi_region is None else key.backing_key(key.multi_region.config.pending)
     return pending.id if pending is not None and pending.token and not pending.awaits_archive else b""
 
@@ -88,9 +97,9 @@ def material_ids(key: KeyRecord) -> tuple[bytes, ...]:
 
 
 def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
-    """Returns the ids of the materials that the key needn't fetch from other regions.
+    """Returns the ids of the key material versions that this key needn't fetch from other regions.
 
-    These are `material_ids`, and those that a caller has yet to import.
+    That includes imported material of which it knows only the id, because a caller must import that in each region.
     """
     return tuple(one.id for one in key.backing_keys if one.is_bound)
 
@@ -119,13 +128,19 @@ def note_resumed(state: StateWriter, now: ClusterTime) -> None:
 
 
 def may_have_lost_keys(state: StateReader, region: RegionRecord, account: AccountId, now: ClusterTime) -> bool:
-    """Whether a recent restore or recovery may have lost a key of the account that a linked region still has."""
+    """Whether this region may have lost, in a recent restore or recovery, a key that a linked region still has.
+
+    It is true for a limited time afterwards, if any link is allowed to replicate this account's keys.
+    """
     is_recent = region.resumed_at > max(0, now - LOSS_SUSPECTED_NS)
     return is_recent and any(link.allows(account) for link in load_links(state))
 
 
 def check_not_restoring(state: StateReader, key: KeyRecord) -> None:
-    """Raises KMSInvalidStateException if the key is multi-Region, and its shared state may be out of date."""
+    """Raises KMSInvalidStateException for a multi-Region key while its region is catching up after a restore.
+
+    Until the links to the other regions are active again, the key may be out of date.
+    """
     if key.multi_region is not None and is_restoring(state, key.account):
         raise KMSInvalidStateException(
             f"Key {key.key_id} may be out of date, because a link to another region isn't active yet. After a restore, "
@@ -138,7 +153,10 @@ def region_key_row(region: str, key_id: str) -> bytes:
 
 
 def related_keys(state: StateReader, region: str, *, after: str = "", limit: int) -> list[KeyId]:
-    """Returns a page of the keys that have a related key in `region`, listed or not, in order of key id."""
+    """Returns a page of the ids of multi-Region keys that also exist in `region`, in sorted order.
+
+    That includes keys that no longer count `region` among their regions, although it still has a copy.
+    """
     prefix = region_key_row(region, "")
     rows = state.scan(Table.RELATED_KEYS, prefix=prefix, after=region_key_row(region, after), limit=limit)
     return [KeyId(row[len(prefix) :].decode()) for row, _ in rows]

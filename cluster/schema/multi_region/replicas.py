@@ -49,7 +49,7 @@ class PromoteReplica(Body, frozen=True, tag=235):
 
 
 class DropReplica(Body, frozen=True, tag=236):
-    """An operator removes a region from a primary's configuration, without that region's agreement."""
+    """An operator's command that stops sharing a multi-Region key with a region, without that region's agreement."""
 
     since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
@@ -68,7 +68,7 @@ class ReadmitReplica(Body, frozen=True, tag=239):
 
 
 class AcceptSingleCopy(Body, frozen=True, tag=232):
-    """An operator ends the warning about a key that has lost its last related key."""
+    """An operator's command that dismisses the warning that a multi-Region key no longer has a copy elsewhere."""
 
     since: ClassVar[int] = features.SINGLE_COPIES.since
 

@@ -28,7 +28,7 @@ class KeyReport(Part, frozen=True):
     is_pending_deletion: Annotated[bool, Since(5)] = False  # Always false from a region of an earlier version.
 
     def shares_with(self, region: str, region_id: str) -> bool:
-        """Whether the reported key gives its material to that region."""
+        """Whether the report's sender shares the key's material with the region that has this name and id."""
         return region in self.config.members if self.roster is None else self.roster.entry(region).admits(region_id)
 
 
@@ -45,7 +45,7 @@ class SharedMaterial(Part, frozen=True):
 
 
 class ReceiveKeyReport(Body, frozen=True, tag=237):
-    """Internal: merges a request or a response from a linked region into a key."""
+    """An internal Raft command that merges another region's state of a multi-Region key into this region's copy."""
 
     since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
@@ -62,7 +62,10 @@ class ReceiveKeyReport(Body, frozen=True, tag=237):
 
 
 class KeyEvent(Part, frozen=True):
-    """The response to a `ReceiveKeyReport` whose effect is audited."""
+    """Describes, for the audit trail, a change that another region's message has made to a multi-Region key.
+
+    It is the result of the command `ReceiveKeyReport`.
+    """
 
     name: str
     primary: str  # The region of the primary, afterwards.

@@ -1,7 +1,8 @@
-"""The regions that share a multi-Region key, from version 4 on (docs/internals/decisions/multi-region-keys.md).
+"""The *roster* of a multi-Region key: the list of the regions that were added to the key or removed from it.
 
-A roster is a state-based CRDT: its entries are never removed, and two entries for a region merge by taking maxima. So
-no promotion or restore can undo an admission or a drop that any member remembers.
+Each copy of the key has a roster, from region version 4 on (docs/internals/decisions/multi-region-keys.md). It is a
+state-based CRDT: its entries are never deleted, and two entries for a region merge by taking maxima. So promoting a
+replica or restoring a backup can't undo an addition or removal that any of the key's regions remembers.
 """
 
 from enum import IntEnum
@@ -21,7 +22,10 @@ So invented names can't fill the list.
 
 
 class Stage(IntEnum):
-    """The progress of adding a region to a multi-Region key. It only rises, until the region is added again."""
+    """The status of a region that was added to a multi-Region key, such as offered a replica, joined or gone.
+
+    The value only increases, unless the region is added to the key again.
+    """
 
     OFFERED = 0  # ReplicateKey was called, and the region hasn't accepted yet.
     JOINED = 1
@@ -49,11 +53,17 @@ class Admission(Record, frozen=True):
         return self.stage <= Stage.JOINED and not self.is_dropped
 
     def is_for(self, region_id: str) -> bool:
-        """Whether the entry means this region, and not another of the same name."""
+        """Whether this entry is for the region with this unique id, and not for another region of the same name.
+
+        An entry that has no id matches any.
+        """
         return self.region_id in ("", region_id)
 
     def admits(self, region_id: str) -> bool:
-        """Whether the region may exchange key material and configurations."""
+        """Whether this entry shows that the region with this id has joined the key, and hasn't been removed since.
+
+        Only such a region may exchange the key's material and configuration.
+        """
         return self.stage is Stage.JOINED and not self.is_dropped and self.is_for(region_id)
 
     def merged(self, other: "Admission") -> "Admission":
@@ -76,9 +86,10 @@ class Roster(Record, frozen=True):
 
     @property
     def expelled(self) -> dict[str, int]:
-        """Maps each region that was removed (dropped) from the key to the id of its removal.
+        """Maps each region that an operator removed from the multi-Region key to the id of that removal.
 
-        The id is 0 if the removal is only assumed, because a primary of region version 3 doesn't list the region.
+        Regions that run the older region version 3 don't record removals. If such a primary doesn't list a region, its
+        removal is assumed, with the id 0.
         """
         unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
         return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}
@@ -87,7 +98,7 @@ class Roster(Record, frozen=True):
         return any(entry.region == region for entry in self.entries)
 
     def entry(self, region: str) -> Admission:
-        """Returns the region's entry, or an unlisted one if there is none."""
+        """Returns the region's membership entry for this key, or a placeholder for a non-member if it has none."""
         return next((entry for entry in self.entries if entry.region == region), None) or Admission(region)
 
     def merged(self, *entries: Admission) -> "Roster":

@@ -1,7 +1,8 @@
-"""Decides whether an account accepts a replica, or the role of primary, from another region.
+"""Decides whether an account lets another region create a replica here, or make a key here the primary.
 
-The link's list of accounts is the operators' consent. An account can restrict it with a role that is named after the
-other region. Nobody assumes that role: only its permissions are evaluated. The foreign caller's ARN is never evaluated.
+By default that is allowed for all accounts that the operators have listed for the link between the regions. An account
+can restrict it by creating an IAM role that is named after the other region. The request is then authorised against
+that role's permissions, although nobody assumes the role. The ARN of the caller in the other region plays no part.
 """
 
 from typing import Any, Final
@@ -29,7 +30,10 @@ ADMINISTRATORS_MAX: Final = 16
 
 
 def check_new_replica(transition: Transition, replica: KeyRecord, offer: ReplicaOffer, region: str) -> None:
-    """Raises AccessDeniedException if the account's role for `region` doesn't allow the replica."""
+    """Raises AccessDeniedException if the account doesn't let `region` create this replica here.
+
+    The account controls that with the permissions of an optional IAM role that is named after `region`.
+    """
     role = load_role(transition.state, replica.account, ROLE_PREFIX + region)
     if role is not None:
         values = values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check)
@@ -38,7 +42,10 @@ def check_new_replica(transition: Transition, replica: KeyRecord, offer: Replica
 
 
 def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> dict[str, Any]:
-    """Returns the record's fields for the offered policy, whose users and roles must exist in this region."""
+    """Returns the fields of a new replica's record that hold the key policy which the primary's region has sent.
+
+    The users and roles that the policy names must exist in this region.
+    """
     arn = transition.arn(replica)
     try:
         return policy_fields(transition, offer.policy, arn=arn, account=replica.account, bypasses_lockout_check=True)
@@ -55,7 +62,11 @@ def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOff
 
 
 def check_lockout(transition: Transition, replica: KeyRecord) -> None:
-    """Raises MalformedPolicyDocumentException unless the root, or a user or role in the policy, can replace it."""
+    """Performs the key policy lockout safety check for a new replica.
+
+    Raises MalformedPolicyDocumentException unless the account's root, or a user or role that the key policy names,
+    could replace that policy.
+    """
     subjects = [_root(transition, replica)]
     for arn, unique_id in replica.policy_names[:ADMINISTRATORS_MAX]:
         identity = load_identity(transition.state, unique_id)
@@ -75,9 +86,10 @@ def check_lockout(transition: Transition, replica: KeyRecord) -> None:
 
 
 def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> None:
-    """Raises AccessDeniedException unless the account's role for `region` may call UpdatePrimaryRegion on the key.
+    """Raises AccessDeniedException if the account doesn't let `region` make this replica the primary.
 
-    Without such a role, only a statement of the key policy that denies it to the account's root refuses it.
+    If the account has an IAM role named after `region`, that role must be allowed UpdatePrimaryRegion on the key. If it
+    has none, the request is refused only if the key policy explicitly denies that action to the account's root.
     """
     role = load_role(transition.state, key.account, ROLE_PREFIX + region)
     subject = _root(transition, key) if role is None else _subject(transition, role)

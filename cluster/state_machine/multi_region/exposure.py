@@ -1,9 +1,10 @@
-"""Tracks whether a region that was removed (dropped) from a key may still have the key's current material.
+"""Tracks whether a region that was removed from a multi-Region key may have the key's current material.
 
-That can happen after a *dispute*, in which a third region went on sharing material with it.
+That can happen if a third region went on sharing material with the removed one, which is called a *dispute*.
 
-Neither the order in which materials arrive nor the clocks of different regions show that one was generated after a
-drop. So the primary states the drops that it knew at each rotation, and any other material counts as exposed.
+Material is safe if the primary generated it after learning of the removal. Neither the order in which materials arrive
+nor the clocks of different regions can prove that. So at each rotation the primary records the removals that it knows
+of, and material without such a record counts as exposed.
 """
 
 from collections.abc import Iterable
@@ -15,7 +16,10 @@ from keycluster.cluster.types import ClusterTime
 
 
 def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
-    """Records that another region shares the key's material with these regions, which it doesn't list."""
+    """Returns the key with a note that `regions` may get its material through a third region.
+
+    This region doesn't count them among the key's regions, but another of the key's regions does.
+    """
     drops = {one.region: one for one in shared_of(key).disputes}
     drops |= {region: Drop(region, roster_of(key).entry(region).dropped) for region in regions}
     return with_shared(key, disputes=tuple(drops[region] for region in sorted(drops)))

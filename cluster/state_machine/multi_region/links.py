@@ -151,7 +151,10 @@ def note_comparison(transition: Transition, body: NoteComparison) -> None:
 
 
 def hold_links(state: StateWriter) -> None:
-    """Pauses all accepted links until they are confirmed, after a restore or recovery that may have lost writes."""
+    """Pauses all links to other regions until an operator confirms each of them.
+
+    It is called after a restore or recovery, in which this region may have lost writes.
+    """
     for link in load_links(state):
         if link.is_open:
             put_link(state, replace(link, state=LinkState.HELD, is_restoring=True))

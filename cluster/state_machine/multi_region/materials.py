@@ -1,4 +1,4 @@
-"""Merges a related key's materials into a key, and selects the ones that the configuration names."""
+"""Adds key material from another region to a multi-Region key, and makes the primary's choice of it current."""
 
 from msgspec.structs import replace
 

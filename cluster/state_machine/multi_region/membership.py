@@ -1,8 +1,9 @@
-"""Updates a key's *roster*, the list of regions that share it, from local commands and other regions' reports.
+"""Updates a multi-Region key's *roster*, the list of regions that share it, from commands and other regions' reports.
 
-A report counts only as far as its sender may decide.
+A report can change only the entries over which its sender has authority. For example, a removed region can't add itself
+again.
 
-Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
+Comments cite the numbered rules of docs/internals/decisions/multi-region-keys.md, and call example regions A, B and C.
 """
 
 from collections.abc import Iterator
@@ -52,9 +53,10 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
 
 
 def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
-    """Returns the sort key that decides which of a key's conflicting configurations wins.
+    """Returns the sort key that decides which configuration of a multi-Region key wins if regions disagree.
 
-    Those written by a primary that was removed from the key lose to all others, even after its region is added again.
+    A configuration names the primary region, the current material and the rotation schedule. One whose author was
+    removed from the key while it was the primary loses to all others, even after that region is added again.
     """
     # M6. With the rank alone: A drops B, B promotes itself, and C, which has missed the drop, follows B. C reports that
     # higher rank, and A steps down for the region that it has dropped. Without `is_alone` and `tenure`, the same
@@ -105,9 +107,10 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether the sender wrote its report after learning that it was last added to the key.
+    """Whether `region` wrote its report about the key after learning of its own latest addition to the key.
 
-    An earlier report can't be trusted: while the sender was removed, it may have removed all other regions.
+    An earlier report can't be trusted about membership. It may date from a time when `region` was removed from the key,
+    and had in turn removed all other regions from its own copy.
     """
     if report.roster is None:
         return True
@@ -161,9 +164,11 @@ def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Itera
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
-    """Returns a reported membership entry, corrected if it says that this region (`here`) added a region.
+    """Returns a membership entry from another region, without any false claim that this region (`here`) created it.
 
-    Unless this region remembers doing so, the added region itself is named as the sponsor instead.
+    An entry's `sponsor` is the region that added the member to the key. If that is `here`, but the local entry `known`
+    doesn't confirm it, the member is made its own sponsor. That keeps this region from passing the claim on as its own
+    decision.
     """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
@@ -171,9 +176,9 @@ def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
 
 
 def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the sender will share the key only with regions that this region shares it with too.
+    """Whether the region that sent `report` will share the key only with regions that this region accepts too.
 
-    It may still list a removed region, if it will accept the removal when this region reports it.
+    A removed region in the sender's list is tolerated if the sender will accept that removal on hearing of it.
     """
     if report.roster is None:
         return True
@@ -183,15 +188,18 @@ def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
 
 
 def lists_more(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether this region shares the key with a region that the report's sender doesn't list.
+    """Whether this region shares the key with a region that is missing from the members in another region's `report`.
 
-    If so, it could pass the sender's material on to a region that the sender has removed.
+    If so, material from the report's sender could reach, through this region, a region that the sender has removed.
     """
     return report.roster is not None and not {*roster_of(key).listed} <= {*report.roster.listed}
 
 
 def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether this region may send key material to the sender of a report, which must have been merged already."""
+    """Whether this region may send the key's material to `region`, which has sent its state of the key as `report`.
+
+    The caller must have merged that report into `key` already.
+    """
     # M5. Otherwise: A has dropped B, but C lists B by an admission that A doesn't believe. C pulls A's new material,
     # and B pulls it from C.
     is_merged = knows_own_admission(key, report, region=region, region_id=region_id)
@@ -199,9 +207,10 @@ def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
-    """Whether a reported entry can be added to the key's list of regions without exceeding its size limits.
+    """Whether an entry from another region's report fits into the key's list of regions, within the size limits.
 
-    The caller skips other entries: refusing the whole report would also refuse the removal of their author.
+    The caller skips an entry that doesn't fit, instead of rejecting the report. Otherwise a region could block its own
+    removal, by adding so many entries that the reports which carry the removal are rejected.
     """
     # M13. Otherwise: a stolen B fills A's and C's rosters with different invented regions. Their union is too large, so
     # C refuses the report in which A drops B.

@@ -1,6 +1,6 @@
-"""Computes a key's record after a linked region's report, or its response that it has no related key.
+"""Merges another region's state of a multi-Region key into the local copy, or handles the key's absence there.
 
-Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
+Comments cite the numbered rules of docs/internals/decisions/multi-region-keys.md, and call example regions A, B and C.
 """
 
 from collections.abc import Iterable
@@ -99,7 +99,8 @@ def _listed_only_by_sender(key: KeyRecord, report: KeyReport) -> list[str]:
 def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:
     """Accepts another region's ReplicateKey for a key that still exists here, which makes it a replica again.
 
-    Raises AlreadyExistsException if the key would have to change, because the caller has no permission in this region.
+    Raises AlreadyExistsException if the existing key differs from the requested replica. It isn't changed to match,
+    because the caller of ReplicateKey has no permissions in this region.
     """
     offer, own = report.offer, roster_of(key).entry(before.region)
     is_new = not before.is_member if report.roster is None else own.stage is Stage.OFFERED
@@ -140,9 +141,10 @@ def _merge_members_state(
 
 
 def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Returns the key after noting that the sender has the same configuration as this region.
+    """Returns the key after a report has shown that its sender agrees on the key's primary and materials.
 
-    That can complete a new replica or a change of primary, or show that a region which counted as lost is back.
+    If this region has all of the sender's material, a new replica becomes usable, and a sender that was marked as lost
+    takes part in rotations again. If the sender is the previous primary, the change of primary counts as acknowledged.
     """
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
@@ -158,7 +160,11 @@ def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyRepor
 
 
 def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Stores the report as the region's latest, unless it is late. After a restore it replaces any earlier one."""
+    """Returns the key with `report` stored as the latest known state of its copy in the sending region.
+
+    A report that is older than the stored one is ignored. The exception is a sender that has since been restored from a
+    backup, because its state really has gone back.
+    """
     shared, region = shared_of(key), body.region
     known, roster = shared.related_in(region), report.roster
     # M7. Without the clock: B cancels its deletion, and a late report announces it again. Without the incarnation: B is
@@ -186,7 +192,7 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
 
 
 def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
-    """Returns the key after a region has responded that it has no related key, or refuses the offer of one."""
+    """Returns the key, updated for another region's response that it has no copy of the key or refuses a replica."""
     before, region = shared_of(key), body.region
     known, entry = before.related_in(region), roster_of(key).entry(region)
     if body.refusal is not None:
@@ -206,9 +212,10 @@ def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport
 
 
 def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> bool:
-    """Whether the sender's copy of the key, which it no longer has, is known to have been deleted on purpose.
+    """Whether a region that reports having no copy of the key is known to have deleted its copy on purpose.
 
-    Otherwise it counts as missing, and its region stays listed.
+    If not, a restore may have lost the copy. It is then marked as missing, and its region remains one of the key's
+    regions.
     """
     known, entry = shared_of(key).related_in(body.region), roster_of(key).entry(body.region)
     # M9. Otherwise: A's deletion waits for B's replica. B is rolled back to before that replica, and doesn't notice.
@@ -248,7 +255,7 @@ def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegio
 def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
     """Whether the key's copies in these regions are known to be deleted.
 
-    A third region's word isn't proof while a copy's own last report says that it exists.
+    If a region's own last report says that its copy exists, another region's claim of a deletion isn't enough.
     """
     roster = roster_of(key)
     # M10. Otherwise: a stolen B reports C's replica and its own as deleted, and A's deletion begins.
@@ -257,7 +264,10 @@ def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
 
 
 def retaken_role(shared: MultiRegion) -> dict[str, object]:
-    """Returns the configuration's fields that make this key the primary again, because its successor is gone."""
+    """Returns the configuration changes with which a former primary key takes the role of primary back.
+
+    They are for the case that the replica which UpdatePrimaryRegion chose as the new primary no longer exists.
+    """
     successor = shared.config.primary
     refusal = Refusal(successor, NotFoundException.code, f"The replica in {successor} doesn't exist any more.")
     # This must outrank the configuration with which that key may have refused the role before its deletion.

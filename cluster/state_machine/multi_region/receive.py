@@ -1,7 +1,8 @@
-"""Merges a linked region's report into a key. Reports may be repeated, late or reordered.
+"""Applies the messages in which other regions report their state of a multi-Region key.
 
-Only a response can prove that a related key is gone or an offer was refused, and only if the key hasn't been queued
-again since the request was built. Any other report without a key just makes this region ask.
+Messages may be repeated, late or reordered. So the claim that the sender has no copy of the key, or refuses a replica,
+is believed only in a response to this region's own request, and only if the key hasn't been queued for sending again
+since that request was built. In any other message, the claim just makes this region send a new request.
 """
 
 from typing import Final
@@ -113,7 +114,11 @@ def _merge(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> Ke
 def _must_ask(
     transition: Transition, key: KeyRecord, merged: KeyRecord, body: ReceiveKeyReport, *, is_current: bool
 ) -> bool:
-    """Whether the message calls for a new request to its sender."""
+    """Whether this region must send a follow-up request about the key to the region whose message it has just merged.
+
+    It must, for example, to fetch more key material, or to verify a message that may be stale. `is_current` says that
+    the message is the response to this region's latest update of the key.
+    """
     shared, region = shared_of(merged), body.region
     if body.report is None:  # Two regions that won't report to each other must not take turns at asking.
         is_settled = shared.related_in(region).is_missing and not shared.reports_to(region, body.region_id)
@@ -135,9 +140,10 @@ def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]
 
 
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
-    """Stores the key after a report was merged into it, and returns the event to audit.
+    """Stores `merged`, the key after another region's report was merged into it. Returns any event to audit.
 
-    It also decides on an offered role of primary, and deletes an empty replica that the primary has given up.
+    If UpdatePrimaryRegion has chosen this replica and `may_decide` is true, it first accepts or refuses becoming the
+    primary. A new replica that has no material yet is deleted instead, if the primary no longer lists it.
     """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:
@@ -180,12 +186,15 @@ def _dropped(key: KeyRecord) -> dict[str, int]:
 
 
 def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:
-    """Whether a replica has received new material. Its region bills that, like the primary's."""
+    """Whether a replica has received rotated key material, which its region bills as a rotation, as for a primary."""
     return bool(before.backing_keys) and len(bound_ids(after)) > len(bound_ids(before))
 
 
 def _acknowledge(transition: Transition, body: ReceiveKeyReport) -> bool:
-    """Removes the key from the queue, if this is the response to its latest state. Returns whether it is."""
+    """Removes the key from the queue of updates for the sending region, if the message acknowledges the latest update.
+
+    Returns whether it was removed.
+    """
     queued = load_update(transition.state, body.region, body.key_id)
     if queued is None or queued.index != body.acknowledges:
         return False
@@ -250,7 +259,11 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
 
 
 def _decide_handover(transition: Transition, key: KeyRecord, previous: str) -> KeyRecord:
-    """Accepts the role of primary, or hands it back to `previous`."""
+    """Returns this replica after it has accepted or refused becoming the primary through UpdatePrimaryRegion.
+
+    If the account's policies, the key's state or a missing link rule that out, the region `previous` becomes the
+    primary again.
+    """
     now, here, arn = transition.now, transition.region.region, transition.arn(key)
     try:
         consent.check_new_primary(transition, key, previous)

@@ -74,7 +74,10 @@ The change of primary itself may take any time.
 
 
 def check_primary(transition: Transition, key: KeyRecord) -> None:
-    """Raises KmsError unless this region may change the state that the key shares with its related keys."""
+    """Raises KmsError unless the key is a multi-Region primary that is up to date.
+
+    Only such a key may change the properties that all regions share.
+    """
     if not is_primary(key):
         raise UnsupportedOperationException(f"{transition.arn(key)} is not a multi-region primary key.")
     check_not_restoring(transition.state, key)
@@ -133,7 +136,7 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
 
 
 def _check_member(transition: Transition, key: KeyRecord) -> None:
-    """Raises KMSInvalidStateException if the key's other regions have removed this one, but it still lists them."""
+    """Raises KMSInvalidStateException if this region was removed from the key, but still lists other regions."""
     shared = shared_of(key)
     if shared.others and not shared.is_member:
         raise KMSInvalidStateException(
@@ -195,8 +198,9 @@ def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> 
 def _blocks_handover(shared: MultiRegion, successor: str) -> str:
     """Returns a region that must acknowledge an earlier update before the primary can move to `successor`, or "".
 
-    Every member must know the successor, or it would ignore its reports. And a predecessor that didn't know of this
-    primary could take the role back, if this key were deleted after the next handover.
+    All of the key's regions must know that `successor` has a replica, or they would ignore its messages. And the
+    previous primary must know that this key became the primary. If it didn't, and this key were deleted after the move,
+    it could make itself the primary again.
     """
     if {*shared.disputed} & {*shared.related_in(successor).members}:
         return successor
@@ -212,7 +216,10 @@ def _blocks_handover(shared: MultiRegion, successor: str) -> str:
 
 
 def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
-    """Returns the related regions, except lost ones, with which this region can't exchange the key."""
+    """Returns the key's other regions to which this region has no link that replicates the key's account.
+
+    Regions that a forced promotion has marked as lost are left out.
+    """
     shared = shared_of(key)
 
     def is_linked(region: str) -> bool:
@@ -254,11 +261,11 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
     """Removes (drops) a region from a multi-Region key, so that it gets no more key material.
 
-    Normally only the primary can do that. But any key can drop a region that it doesn't list, if that region has a
-    related key or another member lists it.
+    Normally only the primary can do that, with two exceptions. A replica can remove a region that it doesn't count as a
+    member, if that region has a copy of the key or another member lists it. And a key restored from a backup can remove
+    any region, because the backup may predate that region's replica, or this key's promotion to primary.
 
-    A restored key can drop any region, because it may have forgotten that region, or its own promotion. A replay
-    passes the original `drop_id`.
+    If a removal is repeated after a restore, `drop_id` is the id of the original removal.
     """
     key, region = _multi_region_key(transition, body.key_id), body.replica_region
     dropped = upgraded(key, transition.region)
@@ -284,10 +291,12 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
 
 
 def _may_start_deletion(transition: Transition) -> bool:
-    """Whether removing a primary's last replica may start the primary's scheduled deletion (custody rule C1).
+    """Whether removing a primary's last replica may start the waiting period of the primary's scheduled deletion.
 
-    A drop is a revocation, so it needs neither approval nor the scope `all`. But if the replica's region is lost, it
-    would destroy the key's last copy. A replayed drop may have been made in that way too.
+    Removing a replica revokes access, so any one operator may do it, even with a restricted access key. But if the
+    replica's region is lost, the deletion would destroy the key's last copy. So this is false for a restricted access
+    key, and in a region that requires M-of-N approval. It is also false while removals are repeated after a restore,
+    because the original may have been such a case. This is rule C1 of docs/internals/decisions/custody.md.
     """
     if transition.version < features.CUSTODY.since:
         return True
@@ -298,7 +307,7 @@ def _may_start_deletion(transition: Transition) -> bool:
 def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:
     """Resumes sharing a key with a linked region that still has a copy of it. Idempotent.
 
-    A replica can do it too, because the region that it doesn't list may be the primary's.
+    It is allowed on a replica too, because the region with which sharing has stopped may be the primary's.
     """
     key = _multi_region_key(transition, body.key_id)
     check_not_restoring(transition.state, key)
@@ -326,7 +335,10 @@ def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.
 
 
 def _check_namesake(link: LinkRecord, entry: Admission, named: str) -> None:
-    """Raises ConflictException if the link may lead to another region than the one that the operator means."""
+    """Raises ConflictException if the link leads to a region with the expected name, but a different unique id.
+
+    The expected id is `named`, if the operator gave one, or else the id in the key's membership `entry`.
+    """
     linked = "" if link.peer is None else link.peer.region_id
     if named and named != linked:
         raise ConflictException(f"The link to {link.region} leads to the region with the id {linked}.")

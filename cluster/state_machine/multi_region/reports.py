@@ -1,4 +1,4 @@
-"""Builds and validates the reports that related keys exchange."""
+"""Builds and validates the reports in which regions tell each other their state of a multi-Region key."""
 
 from typing import Final
 
@@ -23,7 +23,10 @@ _PROVENANCES_MAX: Final = 2
 
 
 def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
-    """Returns the key's report for the region `to`. `version` is this region's."""
+    """Builds the message that describes this region's copy of a multi-Region key to the region `to`.
+
+    `version` is this region's feature version.
+    """
     shared = shared_of(key)
     return KeyReport(
         lineage=shared.lineage,
@@ -42,10 +45,11 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 
 
 def _reported_config(shared: MultiRegion) -> KeyConfig:
-    """Returns the key's configuration as it is reported to other regions.
+    """Returns the key's configuration (its primary, regions and current material) to send to other regions.
 
-    If this region was removed from the key, that is a placeholder which loses to any other. Otherwise a newly linked
-    region of version 3 would accept this key's promotion to primary.
+    If this region was removed from the key, it returns a placeholder that loses every conflict. The reason is that the
+    older region version 3 ignores removals: a newly linked region of that version would accept this key's promotion to
+    primary.
     """
     if shared.roster is None or shared.is_member:
         return shared.config
@@ -54,7 +58,7 @@ def _reported_config(shared: MultiRegion) -> KeyConfig:
 
 
 def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
-    """Whether the key is the account's multi-Region key and, if there is a report, related to the reported one."""
+    """Whether `key` is a multi-Region key of `account`, and a copy of the key that `report`, if given, describes."""
     if key.multi_region is None or key.account != account:
         return False
     mine = key.multi_region.lineage, key.spec, key.usage, key.origin
@@ -62,14 +66,21 @@ def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
 
 
 def counter_max(version: int, now: ClusterTime) -> int:
-    """Returns the limit on a report's counters. It rises with time, so any accepted value can be outranked later."""
+    """Returns the highest value accepted for counters, such as revision numbers, in another region's report of a key.
+
+    The higher counter wins a conflict, so a value at a fixed limit could never be overridden. The limit therefore rises
+    with time.
+    """
     return (
         TIME_MAX if version < features.REPORT_COUNTER_LIMIT.since else TIME_MAX - (TIME_MAX - now) // _COUNTER_STEP_NS
     )
 
 
 def check_report(report: KeyReport, *, most: int) -> None:
-    """Raises ValidationException unless the report can be stored. Another region's bug must not stop this one."""
+    """Raises ValidationException if another region's report of a key is malformed, or has a counter above `most`.
+
+    This keeps a bug in that region from crashing this one when it stores the report.
+    """
     config = report.config
     members, handover = config.members, config.handover
     calls = [call for call in (handover, None if report.offer is None else report.offer.call) if call is not None]

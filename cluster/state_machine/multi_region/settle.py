@@ -1,6 +1,8 @@
-"""Derives the consequences of any write to a multi-Region key. `Transition.put_key` calls it, so none is forgotten.
+"""Updates a multi-Region key's rotation and deletion state after a write, and queues the key for other regions.
 
-Comments cite the rules of docs/internals/decisions/multi-region-keys.md. A, B and C are regions.
+`Transition.put_key` calls this module for every write to such a key, so no command can forget these steps.
+
+Comments cite the numbered rules of docs/internals/decisions/multi-region-keys.md, and call example regions A, B and C.
 """
 
 from typing import Any
@@ -50,7 +52,10 @@ def with_related(key: KeyRecord, related: RelatedKey) -> KeyRecord:
 
 
 def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
-    """Returns the key with a new revision of its configuration, unless `fields` change nothing."""
+    """Returns the key with `fields` changed in the configuration that all its regions share, under a higher revision.
+
+    If no value changes, the key is returned as it is.
+    """
     shared = shared_of(key)
     before, config = shared.config, replace(shared.config, **fields)
     # M6: `precedence` needs to know whether the primary got its role before or after its latest drop.
@@ -62,9 +67,10 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
 
 
 def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
-    """Returns the key with a roster (its list of regions), if the region's version has rosters.
+    """Migrates a multi-Region key's record to the format with a roster (the list of its added and removed regions).
 
-    Rows are migrated when they are next written.
+    It does nothing until the region has upgraded to a version with that format. Migration is lazy: each key is
+    converted when it is next written.
     """
     shared = shared_of(key)
     if region.version < features.ROSTERS.since or shared.roster is not None:
@@ -79,11 +85,12 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
-    """Returns the key with its configuration's members updated from its list of regions (the roster).
+    """Returns the key with `config.members` recomputed from its roster, the record of added and removed regions.
 
-    The primary's region, and one that is handing that role over, are always included.
+    The primary's region is always included, and so is the previous primary's during UpdatePrimaryRegion.
 
-    A primary writes a new revision, which regions of version 3 need, unless a restore may have lost a later one.
+    A primary also raises the configuration's revision, because peers on the older region version 3 learn of members
+    only that way. It doesn't if a restore may have lost a later revision (`may_configure` is false).
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -103,16 +110,17 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
 
 
 def obtainable_pending(key: KeyRecord) -> bytes:
-    """Returns the id of the key's next material if this region has it, or else b"". Call it after a region has left.
+    """Returns the id of the new material of the key's pending rotation if this region has that material, or else b"".
 
-    If a new primary hasn't pulled that material yet, it may be gone with the member. Nothing was encrypted with it.
+    It decides whether a rotation can continue after a region has left the key, perhaps with the only copy of that
+    material. Abandoning the rotation is safe, because nothing was encrypted with the material yet.
     """
     pending = shared_of(key).config.pending
     return pending if key.backing_key(pending) is not None else b""
 
 
 def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
-    """Returns the key with a configuration that names its own current and pending material."""
+    """Returns the key with its local current and pending material recorded in the configuration for replicas."""
     held, pending = [one.id for one in key.held], shared_of(key).config.pending
     current = key.current.id if key.backing_keys else b""
     return with_config(key, now, current=current, pending=pending if pending in held else next(iter(held), b""))
@@ -131,9 +139,9 @@ def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: Clu
 def settle(
     state: StateWriter, key: KeyRecord, before: KeyRecord | None, now: ClusterTime, index: LogIndex
 ) -> KeyRecord:
-    """Returns the key to store in place of `before`, with all consequences of the write applied.
+    """Returns the multi-Region key to store after a write, with its rotation and deletion state brought up to date.
 
-    It also queues the key for the regions that must hear of it.
+    `before` is the key before the write. The key is also queued to be sent to the regions that must learn of the write.
     """
     # M8. Otherwise: A rotates, and is restored from before that. Its next write gives the old configuration the highest
     # revision, and all regions go back to the old material.
@@ -170,9 +178,10 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 
 
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
-    """Returns the key without its outdated records of regions that only other members shared it with.
+    """Returns the key without the disputes that are resolved.
 
-    Such a record is outdated once its region is a member again, or has left without being removed.
+    A dispute records a region with which another member shares the key, although this region doesn't. It is resolved
+    once that region is a member again, or has left the key without an operator removing it.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
@@ -186,7 +195,10 @@ def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
 
 
 def _note_lost_copy(key: KeyRecord, before: KeyRecord) -> KeyRecord:
-    """Records that a write has left the key as the only copy, unless a caller has deleted the last other one."""
+    """Returns the key with a note of the region whose loss has left it without a copy elsewhere, for a warning.
+
+    Nothing is noted if that region's copy was deleted on purpose. The note is cleared once another copy exists.
+    """
     shared = shared_of(key)
     if shared.roster is None or _other_copies(shared):
         return with_shared(key, lost_copy="")
@@ -195,7 +207,7 @@ def _note_lost_copy(key: KeyRecord, before: KeyRecord) -> KeyRecord:
 
 
 def _other_copies(shared: MultiRegion) -> list[str]:
-    """Returns the other members that have accepted a related key, and aren't known to have lost it."""
+    """Returns the other regions that have accepted a copy of this key, and aren't known to have lost it."""
     present = filter(shared.has_key_in, shared.others)
     return [one for one in present if shared.roster is None or shared.roster.entry(one).stage is Stage.JOINED]
 
@@ -220,7 +232,10 @@ def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
 
 
 def finishable_rotation(key: KeyRecord) -> bytes | None:
-    """Returns the id of rotated material that needn't wait any longer to become current."""
+    """Returns the id of a pending rotation's new material if the key can start to encrypt with it, or else None.
+
+    That requires that the replicas have the material, and that it isn't waiting to be backed up to the archive.
+    """
     for held in key.held:
         if held.is_bound and not held.awaits_archive and replicas_have(key, held.id):
             return held.id
@@ -244,7 +259,7 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
 
 
 def _reported(key: KeyRecord, version: int) -> tuple[object, ...]:
-    """Returns the state that related keys must hear of when it changes."""
+    """Returns the parts of a multi-Region key's state whose change must be sent to the key's other regions."""
     shared = shared_of(key)
     materials = ready_material(key), material_ids(key), bound_ids(key)
     return shared.config, shared.roster, shared.is_complete, materials, announces_deletion(key, version)

@@ -1,6 +1,7 @@
-"""Merges reports in a region of version 3, where the highest configuration alone decides the membership.
+"""The legacy rules for merging other regions' state of a multi-Region key, used until a region upgrades to version 4.
 
-Members of release 0.3.0 apply the same log, so the results must not change. `merge.py` has the current rules.
+Under them, the configuration with the highest rank alone decides which regions share the key. Nodes of release 0.3.0
+may apply the same Raft log, so the results must not change. `merge.py` has the current rules.
 """
 
 from msgspec.structs import replace
@@ -43,7 +44,7 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
 
 
 def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
-    """Returns the key after a region has responded that it has no related key, or refuses the offer of one."""
+    """Returns the key, updated for another region's response that it has no copy of the key or refuses a replica."""
     shared, region, now = shared_of(key), body.region, transition.now
     config = shared.config
     if body.refusal is not None and shared.related_in(region).offer is None:

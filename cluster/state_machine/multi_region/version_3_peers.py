@@ -1,6 +1,9 @@
-"""The rules for reports from a region of version 3, and for rosters that began in that version (rule M14).
+"""Compatibility rules for multi-Region keys that are, or once were, shared with a region on the older version 3.
 
-Version 3 has no roster, and its drops leave no trace. `version_3.py` has the rules within such a region.
+That version keeps no record of the regions that were removed from a key. So a region that it doesn't list must be
+treated as possibly removed (rule M14 of docs/internals/decisions/multi-region-keys.md).
+
+These rules run in an upgraded region. `version_3.py` has those that run in a region that is itself on version 3.
 """
 
 from collections.abc import Iterator
@@ -27,16 +30,21 @@ def admitted_by(key: KeyRecord, entry: Admission) -> str:
 
 
 def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool:
-    """Whether the report is from a key that has accepted the latest offer, and not from a deleted replica."""
+    """Whether a report from a region on the older version 3 shows that it has accepted the latest ReplicateKey.
+
+    A delayed report from an earlier, deleted replica in that region doesn't count.
+    """
     config, related = report.config, shared.related_in(known.region)
     has_seen_offer = config.rank >= shared.config.rank or 0 < related.offered_at <= config.revision
     return known.stage is Stage.JOINED or (has_seen_offer and known.region in config.members)
 
 
 def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Yields an entry marked UNLISTED for each region that `roster` lists, but that may have been removed from `other`.
+    """Yields the entries of `roster`, one list of a key's regions, that may have been removed from the list `other`.
 
-    Region version 3 kept no record of removals. Yields nothing if `other` is merely out of date.
+    The older region version 3 kept no record of removals, so a region's absence from `other` may be the only sign of
+    one. The yielded entries are marked as non-members (UNLISTED). Nothing is yielded if the two configurations show
+    that `other` is merely out of date.
     """
     if other.horizon and not _descends(config, others_config):
         for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
@@ -70,7 +78,10 @@ def entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Itera
 
 
 def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
-    """Infers the fields that a region of version 3 doesn't send."""
+    """Returns a key's configuration from a region on the older version 3, with the newer fields filled in.
+
+    Their values are inferred from this region's copy of the key.
+    """
     own = shared_of(key).config
     if config.rank[:-1] != own.rank[:-1]:
         return replace(config, tenure=roster_of(key).entry(config.primary).overrides)
@@ -79,9 +90,9 @@ def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
 
 
 def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Raises AlreadyExistsException if a primary of version 3 offers a replica to a removed region.
+    """Raises AlreadyExistsException if a primary on the older version 3 replicates to a region removed from the key.
 
-    That version can't undo the removal, so the primary would keep waiting for its replica.
+    That version can't undo a removal, so without the error the primary would keep waiting for its replica.
     """
     if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
         raise AlreadyExistsException(

@@ -1,1 +1,1 @@
-"""Applies the commands for the replay of revocations after a restore."""
+"""Applies the commands that repeat, in a restored region, the revocations of access made after its backup."""

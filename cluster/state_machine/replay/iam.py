@@ -142,9 +142,11 @@ class IamReplay:
         return self._without_group(is_member=False)
 
     def _without_group(self, *, is_member: bool) -> Change | None:
-        """Returns the change that leaves the user outside the group, with inline copies of the group's Deny statements.
+        """Returns the change that repeats a user's joining or leaving a group, in a way that grants no access.
 
-        Returns None unless the user's present membership equals `is_member`.
+        Either way, the user ends up outside the group, with the group's Deny statements as inline policies. `is_member`
+        is true for leaving and false for joining. Returns None if the user's membership in the restored state differs
+        from `is_member`, because the write is then in effect already.
         """
         user, group = self._holder, find_holder(self.state, self._account, "group", self.body.name)
         if not isinstance(user, UserRecord) or group is None or (group.unique_id in user.groups) is not is_member:
@@ -156,9 +158,10 @@ class IamReplay:
     # Managed policies.
 
     def delete_policy(self) -> Change | None:
-        """Returns the change that deletes a managed policy, unless the policy is in use.
+        """Returns the change that repeats a managed policy's deletion after a restore, unless the policy is in use.
 
-        It may be in use if a detachment was ignored, or a boundary wasn't removed.
+        It can still be in use if the operator chose not to repeat its detachment, or if it is still a permissions
+        boundary.
         """
         policy = self.policy
         counts = load_attachment_counts(self.state, self._account, self.body.target)
@@ -167,9 +170,9 @@ class IamReplay:
         return Change(self.body.target, lambda transition: drop_policy(transition, policy))
 
     def delete_policy_version(self) -> Change | None:
-        """Returns the change that deletes a version of a managed policy.
+        """Returns the change that repeats the deletion of a managed policy's version after a restore.
 
-        The backup's default version is never deleted: the replay restricts its statements instead.
+        The version that is the default in the backup is never deleted. Another step restricts its statements instead.
         """
         policy = self.policy
         if policy is None:
@@ -180,9 +183,9 @@ class IamReplay:
         return Change(self.body.target, lambda transition: drop_version(transition, policy, version))
 
     def set_boundary(self) -> Change | None:
-        """Returns the change that gives a user or role its latest permissions boundary.
+        """Returns the change that gives a restored user or role the permissions boundary that it got after the backup.
 
-        If the backup lacks that policy, it is created, but attached to nobody.
+        If the backup lacks the boundary's policy, the policy is created, but isn't attached to grant permissions.
         """
         holder, arn, document = self._holder, self.body.name, self.body.value
         if holder is None or isinstance(holder, GroupRecord):

@@ -29,9 +29,10 @@ Make = Callable[[Transition], object]
 
 
 def narrow_issuer(state: StateReader, body: ReplayRevocation) -> Make | None:
-    """Restricts a restored OIDC issuer to the keys and audiences with which it was registered after the backup.
+    """Restricts a restored OIDC issuer to the signing keys and audiences that it was registered with after the backup.
 
-    Discovery stays on only if that registration has the same settings. Otherwise no key is known to be still valid.
+    The issuer is deregistered if no key or no audience remains. An issuer whose keys come from OIDC discovery is also
+    deregistered if its discovery settings have changed, because none of its keys is then known to be still valid.
     """
     issuer, discovery = load_issuer(state, body.target), load_discovery(state, body.target)
     if issuer is None:
@@ -61,9 +62,11 @@ def deregister_issuer(state: StateReader, body: ReplayRevocation) -> Make | None
 
 
 def narrow_provider(state: StateReader, body: ReplayRevocation) -> Make | None:
-    """Removes audiences that an account accepts from an issuer, or sets a provider's tag.
+    """Returns the change that repeats, after a restore, a restriction of an account's IAM OIDC provider, or None.
 
-    An account without a provider accepts the issuer's audiences, so removing one of those creates the provider.
+    The change removes audiences (client ids), deletes the provider or sets a tag. An account without a provider accepts
+    the audiences that are registered for the issuer. To remove one of those, the change creates a provider with the
+    rest.
     """
     account, url = _account(body), body.target
     issuer, provider = load_issuer(state, url), load_provider(state, account, url)

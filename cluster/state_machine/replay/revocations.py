@@ -93,7 +93,7 @@ POLICY_KINDS: Final = {
 
 
 class StoredPolicy(NamedTuple):
-    """The policy that a revocation narrows."""
+    """A policy as the restored region has it, before a restriction that was made after the backup is repeated on it."""
 
     resource: str
     text: str
@@ -123,7 +123,10 @@ def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation
 
 
 def stored_policy(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> StoredPolicy | None:
-    """Returns the policy that a revocation in `POLICY_KINDS` narrows, or None if its key, user or role is missing."""
+    """Returns the restored region's current version of the policy that the revocation `body` is to restrict.
+
+    The revocation's kind must be in `POLICY_KINDS`. Returns None if the policy's key, user or role doesn't exist.
+    """
     return _Replay(state, region, body).stored_policy()
 
 
@@ -178,8 +181,10 @@ class _Replay:
         return Change(self._arn(key), schedule)
 
     def cancel_key_deletion(self) -> Change | None:
-        """Cancels the key's deletion and leaves it disabled. This revokes nothing, but keeps the key from being
-        destroyed."""
+        """Returns the change that repeats CancelKeyDeletion after a restore, which leaves the key disabled.
+
+        Although it revokes no access, it is repeated because the restored region would otherwise destroy the key.
+        """
         key = self._key
         if key is None or key.state not in DELETION_STATES:
             return None
@@ -193,8 +198,11 @@ class _Replay:
         return found if found is not None and found.token else None
 
     def delete_key_material(self) -> Change | None:
-        """Erases the material. If the key was rotated to it only after the backup, erasing it wouldn't make the key
-        unusable again, so the key is disabled too."""
+        """Returns the change that repeats DeleteImportedKeyMaterial after a restore.
+
+        The original call made the key unusable. If the key was rotated to that material only after the backup, the
+        restored key would keep working without it, so the change also disables the key.
+        """
         key = self._key
         if key is None:
             return None
@@ -243,9 +251,9 @@ class _Replay:
         )
 
     def set_alias(self) -> Change | None:
-        """Points an alias at its latest target.
+        """Returns the change that points a restored alias at the key that it was last given after the backup.
 
-        If that key was created after the backup, the alias is deleted, so that nothing uses the old key through it.
+        If the backup lacks that key, the alias is deleted instead, so that nothing uses the old key through it.
         """
         account, name = AccountId(self.body.account), self.body.target
         check_alias_name(name)
@@ -270,9 +278,9 @@ class _Replay:
         return Change(alias_arn(self.region, account, name), move)
 
     def set_organisation(self) -> Change | None:
-        """Restores an account's latest membership in an organisation.
+        """Returns the change that repeats an account's joining or leaving an organisation after the backup.
 
-        Joining one is repeated too, because it can revoke access through a Deny.
+        Joining counts as a revocation too, because a policy may deny access to the organisation's accounts.
         """
         account, path, wanted = AccountId(self.body.target), self.body.name, self.body.value
         present = load_membership(self.state, account)
@@ -328,7 +336,10 @@ class _Replay:
         return None if owner is None else Change(stored.resource, partial(_put_identity, owner))
 
     def _binds_others(self, stored: StoredPolicy) -> bool:
-        """Whether storing the same policy again would make it apply to a user or role that it doesn't apply to now."""
+        """Whether storing the same policy again would make it apply to a different user or role.
+
+        A stored policy binds each principal's ARN to a unique id, and the ARN may belong to another identity by now.
+        """
         if not self.body.rebinds:
             return False
         bound = dict(stored.unique_ids)
@@ -355,12 +366,19 @@ class _Replay:
         return tuple(sorted(policies, key=lambda policy: policy.name))
 
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:
-        """Resolves the policy's principals. Those created after the backup match nobody."""
+        """Returns the ARN and unique id of each user and role that the policy names.
+
+        A principal that the restored region lacks, because it was created after the backup, matches nobody.
+        """
         found = ((named.arn, current_unique_id(self.state, named) or self._lost_id(named)) for named in document.names)
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
 
     def _lost_id(self, named: NamedIdentity) -> str | None:
-        """Returns an id that nobody has, so that the principal is shown as deleted and not as a later namesake."""
+        """Returns a made-up unique id for a user or role that a policy names, but that the restored region lacks.
+
+        The policy then shows that principal as deleted, and doesn't apply to a later one with the same name. Returns
+        None for AWS's service-linked roles, and in older region versions.
+        """
         if self.region.version < features.REPLAY_BY_UNIQUE_ID.since or is_aws_linked_role(self.state, named):
             return None
         kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
@@ -397,7 +415,10 @@ class _Replay:
         )
 
     def deactivate_access_key(self) -> Change | None:
-        """Deactivates an access key. A user's key is deleted even if inactive, because IAM could reactivate it."""
+        """Returns the change that repeats the revocation of an access key after a restore.
+
+        An IAM user's access key is deleted, even if it is already inactive, because an IAM call could reactivate it.
+        """
         access_key = load_access_key(self.state, self.body.target)
         if access_key is None or not (access_key.active or access_key.identity):
             return None
@@ -455,7 +476,10 @@ class _Replay:
         return Change(self._arn(key), lambda transition: drop_replica(transition, drop, drop_id=drop_id))
 
     def replace_authorities(self) -> Change | None:
-        """Schedules new CA keys, unless they were replaced after `time`, the time of the original request."""
+        """Returns the change that schedules new keys for the region's CAs, to repeat their replacement after a restore.
+
+        Returns None if that is scheduled already, or if the keys were replaced since the original request.
+        """
         authority = load_authority(self.state, "client")
         is_replaced = authority is not None and any(former.replaced >= self._time for former in authority.former)
         if is_replaced or load_rotation(self.state).renewal_due is Renewal.REPLACE:

@@ -1,4 +1,4 @@
-"""Turns the audit record of a write into the steps of a replay."""
+"""Converts a write's audit record to *steps*: the revocations to repeat if a restore from a backup lost that write."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -18,11 +18,14 @@ AWS_DATE: Final = "%b %d, %Y, %I:%M:%S %p"
 
 
 class Incomplete(Exception):
-    """The record lacks a field that the replay needs."""
+    """An audit record lacks a field that is needed to repeat its write after a restore."""
 
 
 class Step(NamedTuple):
-    """One revocation, with the fields of a ReplayRevocation request."""
+    """One revocation to repeat after a restore, such as disabling a key.
+
+    It has the fields of a ReplayRevocation request.
+    """
 
     kind: Revocation
     target: str = ""
@@ -35,7 +38,10 @@ class Step(NamedTuple):
 
     @property
     def slot(self) -> tuple[str, ...]:
-        """Identifies the part of the state that the step sets. A later step for the same part supersedes this one."""
+        """Identifies the setting that this revocation changes, such as one key's policy or one alias.
+
+        Of several steps with the same slot, the later one supersedes the earlier.
+        """
         name = "" if self.kind in (Revocation.NARROW_ISSUER, Revocation.SET_ORGANISATION) else self.name
         target = self.target
         if self.kind in NOUNS or target.startswith(("user/", "role/", "group/")):  # Their names ignore case.
@@ -93,7 +99,7 @@ def _texts(fields: dict[str, Any], name: str) -> list[str]:
 
 
 def _key(record: WriteRecord, name: str = "keyId") -> str:
-    """Returns the id of the write's key. Writes don't accept an alias here."""
+    """Returns the id of the KMS key that an audited write names. These operations accept no alias in its place."""
     named = record.parameters.get(name) or record.event.key
     if not isinstance(named, str) or not named:
         raise Incomplete(name)
@@ -133,7 +139,10 @@ def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
 
 
 def _material(record: WriteRecord) -> str:
-    """Returns the id of the write's material. Records of keys that could have only one material may lack it."""
+    """Returns the `keyMaterialId` in an audit record, or "" if it has none.
+
+    It may be absent from records of keys that could have only one version of material.
+    """
     material_id = record.response.get("keyMaterialId") or record.parameters.get("keyMaterialId")
     return material_id if isinstance(material_id, str) else ""
 
@@ -143,8 +152,11 @@ def _delete_material(record: WriteRecord) -> Iterable[Step]:
 
 
 def _import_material(record: WriteRecord) -> Iterable[Step]:
-    """Returns the steps for ImportKeyMaterial, which supersedes an earlier deletion of the material or sets its expiry.
-    Reimporting can shorten the expiry, which counts as a revocation."""
+    """Returns the steps to replay after a restore for an audited ImportKeyMaterial.
+
+    The import keeps an earlier deletion of that material from being replayed. Its expiry date is replayed, because a
+    reimport can bring the expiry forward, which revokes access.
+    """
     if record.parameters.get("validTo") is None:
         return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]
     try:
@@ -159,7 +171,10 @@ def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
-    """Returns a step that supersedes an earlier revocation of the grant: a named grant keeps its id if recreated."""
+    """Returns a step for an audited CreateGrant, which keeps an earlier revocation of that grant from being replayed.
+
+    The case arises because a named grant gets the same id when it is created again.
+    """
     grant_id = record.response.get("grantId")
     return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
 
@@ -192,9 +207,9 @@ def _delete_alias(record: WriteRecord) -> Iterable[Step]:
 
 
 def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "") -> Steps:
-    """Returns a `Steps` function for a write to a user or role.
+    """Returns a function that converts the audit record of a write to a user or role into a revocation of this `kind`.
 
-    `owner`, `name` and `value` name the request parameters that supply the step's target, name and value.
+    `owner`, `name` and `value` name the request parameters that supply the revocation's target, name and value.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -206,10 +221,10 @@ def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "
 
 
 def _create_identity(kind: Revocation, noun: str) -> Steps:
-    """Returns a `Steps` function for creating a user or role.
+    """Returns a function that converts the audit record of CreateUser or CreateRole into a step of the replay.
 
-    Reusing a name doesn't undo a deletion, because the unique id differs. The step's value, the new id, protects the
-    new identity from being deleted.
+    The step creates nothing, and only carries the new identity's unique id. If an earlier identity of that name was
+    deleted, the deletion is still repeated after a restore, and the id keeps it from hitting the new identity.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -245,7 +260,11 @@ def _holder(record: WriteRecord, noun: str) -> str:
 
 
 def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = False) -> Steps:
-    """Returns a `Steps` function for a write to a user, role, group or policy. `name` names a request parameter."""
+    """Returns a function that converts the audit record of an IAM write into a revocation of this `kind`.
+
+    `noun` says whether the write is to a user, role, group or policy. `name`, if given, is the request parameter that
+    supplies the revocation's `name` field.
+    """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
         named = name and _text(record.parameters, name)
@@ -259,7 +278,10 @@ def _new_default(record: WriteRecord, arn: str, fields: dict[str, Any]) -> Itera
 
 
 def _create_policy(record: WriteRecord) -> Iterable[Step]:
-    """Returns the step for CreatePolicy. The backup may have an earlier policy with this ARN."""
+    """Returns the step to replay for an audited CreatePolicy, which treats its document as a new default version.
+
+    The backup may have an earlier policy with the same ARN, which must then allow no more than the new one.
+    """
     return _new_default(record, _text(record.response.get("policy"), "arn"), record.parameters)
 
 
@@ -343,7 +365,11 @@ def _register_issuer(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_provider(record: WriteRecord) -> Iterable[Step]:
-    """Returns the steps for a new provider, whose client ids replace the audiences that the account accepted before."""
+    """Returns the steps to replay for the creation of an IAM OIDC provider.
+
+    That write can revoke access, because the provider's client ids replace the audiences that the account accepted
+    before.
+    """
     url, account = _text(record.parameters, "url"), _account(record)
     client_ids = _texts(record.parameters, "clientIdList") if "clientIdList" in record.parameters else []
     added = [Step(Revocation.REMOVE_CLIENT_ID, url, one, account=account, is_undo=True) for one in client_ids]
@@ -415,8 +441,10 @@ def _admit_replica(record: WriteRecord) -> Iterable[Step]:
 
 
 def _replayed(record: WriteRecord) -> Iterable[Step]:
-    """Returns the step for a ReplayRevocation record from an earlier restore. It is replayed again, because the trail
-    may have lost the record of the original revocation."""
+    """Returns the step for the audit record of a revocation that was already repeated after an earlier restore.
+
+    It is repeated again, because the audit trail may have lost the record of the original revocation.
+    """
     asked = record.parameters
     try:
         kind = Revocation(_text(asked, "kind"))

@@ -1,7 +1,11 @@
-"""Finds the principals that a replay locks out: it repeats a revocation, but not the grant that replaced the access.
+"""Finds the principals that lose their access when the revocations made since a backup are repeated after a restore.
 
-The trail doesn't show the backup's policies, group members or grantees. So a lockout is certain only if both writes
-name the same principal, and the revocation is a removal. Other lockouts are listed as possible.
+For example, a user got a new access key, and the old one was deleted. Only the deletion is repeated, so the user has
+neither.
+
+The audit trail doesn't show the backup's policies, group members or grantees. So a lockout is reported as certain only
+if the revoking and the granting write name the same principal, and the revocation removes something outright. Other
+lockouts are reported as possible.
 """
 
 import json
@@ -49,7 +53,10 @@ _NEW_ACCESS_KEYS: Final = ("iam:CreateAccessKey", "CreateAccessKey", "CreateScop
 
 @dataclass(eq=False, slots=True)
 class Party:
-    """A principal, or a set of them whose members the trail doesn't show. It keeps its identity when it is renamed."""
+    """A principal that may lose access after a restore, or a set of principals, such as the members of a group.
+
+    A set is used where the audit trail doesn't show the individuals. A renamed principal remains the same `Party`.
+    """
 
     kind: str
     account: str
@@ -72,9 +79,9 @@ class Lockout:
 
 
 class _Way(Enum):
-    """The means by which a write gives or takes access: a permission, a key's policy or grant, trust, or a login.
+    """The kind of access that a write gives or revokes: IAM permissions, key policy or grant, role trust, or login.
 
-    The `ANY_…` values only serve to look up an account's revocations.
+    The `ANY_…` values describe no write. They are wildcards for looking up an account's revocations.
     """
 
     PERMISSION = auto()
@@ -100,9 +107,10 @@ class _Revocation(NamedTuple):
 
 
 def find_lockouts(writes: Sequence[Write], *, restore_time: datetime) -> list[Lockout]:
-    """Returns the principals that the replay certainly locks out, and then those that it may.
+    """Returns the principals that lose access after a restore, which repeats revocations but not new permissions.
 
-    The writes' tasks must have had their dry run.
+    Certain lockouts come before possible ones. The caller must first have checked the writes' revocations against the
+    restored region in a dry run, which shows which of them change anything.
     """
     history = _History()
     for write in writes:
@@ -118,7 +126,10 @@ class _History:
         self._revocations: defaultdict[tuple[_Way, Party | str], list[_Revocation]] = defaultdict(list)
 
     def add(self, write: Write, *, is_in_effect: bool) -> None:
-        """Adds the next write. `is_in_effect` says whether the restored region has it."""
+        """Records the access that an audited write gave or revoked. Call it for each write, in time order.
+
+        `is_in_effect` says whether the restored region's state already includes the write.
+        """
         if write.is_ignored:
             return
         self._follow_creation(write, is_in_effect=is_in_effect)
@@ -147,9 +158,9 @@ class _History:
         return found.values()
 
     def _causes(self, grant: _Grant) -> Iterator[tuple[Party, _Revocation]]:
-        """Yields the revocations whose access this grant may have replaced, each with the principal that is locked out.
+        """Yields the revocations of old access that the new access `grant` may have replaced, each with its principal.
 
-        That principal has neither access after a replay, which repeats revocations but not grants.
+        After a restore, revocations are repeated but new access isn't, so that principal is left with neither.
         """
         party, way = grant.party, grant.way
         for own in self._first(_Way.LOGIN if way is _Way.LOGIN else _Way.PERMISSION, party):
@@ -220,7 +231,10 @@ class _History:
     # Grants.
 
     def _grants_of(self, write: Write) -> tuple[tuple[object, ...], list[_Grant]]:
-        """Returns the part of the state that the write sets, and the access that this part now gives."""
+        """Returns an identifier of the setting that an audited write changed, and the access that it now gives.
+
+        A setting is, for example, one access key, one key policy or one role's trust policy.
+        """
         record, subject = write.record, self._subject(write)
         operation, asked, account = record.event.operation, record.parameters, record.event.recipient_account_id
         if operation in _NEW_ACCESS_KEYS:
@@ -285,9 +299,10 @@ class _History:
         return self._party("other", "", "any principal" if text == "*" else text)
 
     def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:
-        """Notes that the write created a key, user, role or group.
+        """Records the key, user, role or group that an audited write created, if any.
 
-        A user or role that replaces a deleted one counts as the same principal, which has lost its means to log in.
+        A user or role that was deleted and then created again is treated as one principal. After a restore only the
+        deletion is repeated, so that principal can no longer log in.
         """
         event, subject = write.record.event, self._subject(write)
         if event.operation == "CreateKey" and not is_in_effect and write.rule is not RECREATION:
@@ -315,7 +330,10 @@ def _sets_containing(party: Party) -> tuple[_Way, ...]:
 
 
 def _note(found: dict[Party, Lockout], party: Party, revocation: _Revocation, grant: _Grant) -> None:
-    """Adds a reason to the party's lockout. Certain reasons displace possible ones."""
+    """Records in `found` that `party` is locked out: `revocation` is repeated after a restore and `grant` isn't.
+
+    Once a cause is known that certainly locks the party out, causes that only might are discarded.
+    """
     lockout = found.get(party)
     if lockout is None or (revocation.is_certain and not lockout.is_certain):
         lockout = found[party] = Lockout(party, revocation.is_certain)

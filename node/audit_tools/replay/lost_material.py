@@ -1,4 +1,7 @@
-"""Finds the key material that the trail shows and the restored state lacks. No replay can bring it back."""
+"""Finds, in the audit trail, the key material that was created after a backup and is lost by restoring that backup.
+
+Audit records contain no key material, so replaying them can't bring it back.
+"""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -11,7 +14,7 @@ _OPERATIONS: Final = ("CreateKey", "ImportKeyMaterial", "RotateKey", "RotateKeyO
 
 
 def find_lost_material(writes: Sequence[Write], *, restore_time: datetime) -> dict[str, list[Write]]:
-    """Returns the creations, imports and rotations between the restored point and the restore, by key id."""
+    """Returns the audited key creations, imports and rotations that the restore has lost, grouped by key id."""
     found: dict[str, list[Write]] = {}
     for write in writes:
         event = write.record.event

@@ -1,7 +1,8 @@
-"""Follows imported key materials through rotations, so that a replay deletes the right ones.
+"""Works out which imported key material each audit record means, so that deletions can be repeated after a restore.
 
-Records from region version 2 may not name their material: it is the key's first. And deleting material that a key was
-rotated to after the backup made the key unusable, although the restored key doesn't depend on that material.
+Two cases need the key's history. First, records from the older region version 2 may have no material id, and then mean
+the key's first material. Second, a key may have been rotated after the backup, and then made unusable by deleting the
+new material. The restored key doesn't depend on that material, so it must be disabled instead.
 """
 
 from collections import defaultdict
@@ -19,7 +20,7 @@ _KINDS: Final = (Revocation.DELETE_KEY_MATERIAL, Revocation.EXPIRE_KEY_MATERIAL)
 
 @dataclass(slots=True)
 class _History:
-    """The writes on one key's material so far."""
+    """The history of one key's imported material, according to the audit records read so far."""
 
     has_unnamed: bool = False
     """Whether a trusted audit record named no material, which shows that the key had only one at the time."""
@@ -30,9 +31,9 @@ class _History:
 
 
 def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
-    """Returns the audited writes, changed so that all steps on one imported material use the same id for it.
+    """Returns the audited writes, changed so that they all refer to a given imported key material by the same id.
 
-    The entries must be in time order.
+    That is needed because older audit records omit the id of a key's first material. `entries` must be in time order.
     """
     histories: defaultdict[str, _History] = defaultdict(_History)
     marked = [entry._replace(steps=_follow(entry, histories)) for entry in entries]
@@ -46,9 +47,10 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Adds a trusted write to the history of its key's materials, and returns the write's steps.
+    """Adds an audited write, if it is trusted, to the history of its key's imported material.
 
-    A step gets the mark `ROTATED_TO` if it deletes material that the key was rotated to.
+    Returns the write's revocations (steps). One that deletes material to which the key was rotated is marked
+    `ROTATED_TO`, so that replaying it disables a restored key that predates the rotation.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:

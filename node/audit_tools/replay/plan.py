@@ -1,6 +1,8 @@
-"""Decides which revocations to replay: those that are signed, and that no later signed write superseded.
+"""Decides which revocations in the audit trail to repeat after a restore from a backup.
 
-If the records don't show the order of two writes, both count, so a replay revokes too much rather than too little.
+A revocation is repeated if its audit record is covered by a signature, and no later write with a signed record has
+superseded it. If the records don't show the order of two writes, neither supersedes the other, which errs on the side
+of revoking too much.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -56,7 +58,10 @@ _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
 class Status(StrEnum):
-    """The outcome of replaying a write. If its steps have different statuses, the one listed first here applies."""
+    """The outcome of repeating an audited write after a restore.
+
+    If the write consists of several revocations with different outcomes, it gets the one that this enum declares first.
+    """
 
     FAILED = "failed"
     INCOMPLETE = "incomplete"
@@ -96,16 +101,19 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether this task's result depends on the renames of users having been replayed first.
+        """Whether this revocation concerns a policy that names principals, and so depends on users being renamed first.
 
-        A policy's Deny on an ARN may lock out an administrator.
+        For example, whether a Deny on an ARN locks out an administrator depends on who has that name.
         """
         return self.step.kind in WITH_PRINCIPALS
 
     @property
     def phase(self) -> int:
-        """The replay order: users and roles are deleted and renamed before policies name them, and tags are removed
-        before others are added."""
+        """This revocation's position in the order of the replay: lower phases run first.
+
+        Users and roles are deleted and renamed before the policies that name them are written, and tags are removed
+        before others are added.
+        """
         kind = self.step.kind
         if kind in DELETIONS:
             return 0
@@ -169,11 +177,11 @@ def plan_replay(
 ) -> list[Write]:
     """Decides which revocations to repeat after a restore.
 
-    Returns the audited writes in time order with their tasks. `ignored` lists event ids to skip.
+    Returns the audited writes in time order, each with its revocations as tasks. The region's state isn't read here, so
+    the caller must still check whether tasks with the status `TO_REPLAY` or `UNSIGNED` are already in effect.
 
-    `root_manages` lists the ids of keys whose account's root is to become an administrator.
-
-    Tasks that are `TO_REPLAY` or `UNSIGNED` must still be compared with the region's state.
+    `ignored` lists the event ids of writes to skip. `root_manages` lists the ids of keys whose account's root is to
+    become a key administrator.
     """
     writes = _writes_of(record for record in records if not _is_part_of_restore(record, restore_time))
     slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
@@ -219,9 +227,10 @@ def plan_replay(
 
 
 def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
-    """Flags writes for the operator if copies of the region set one value differently, in an unknown order.
+    """Flags conflicting writes to one setting whose order is unknown, so that the operator decides between them.
 
-    Returns whether there are any.
+    They occur if two copies of the region, such as the original and a restored one, ran at the same time. Returns
+    whether any write was flagged.
     """
     if any(write.last.era == OWN_ERA and write.is_signed for write, _ in entries):
         return False
@@ -237,9 +246,9 @@ def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
 
 
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
-    """Returns a step for each key whose policy must be checked for a remaining administrator because of this write.
+    """Returns a step for each KMS key that this audited write may leave without an administrator after a restore.
 
-    That includes writes that the operator has chosen to ignore.
+    The step checks the key's policy for one. It is returned even if the operator has chosen not to repeat the write.
     """
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
@@ -253,7 +262,12 @@ def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:
-    """Completes the tasks that need something from other writes: a policy or group that is newer than the backup."""
+    """Fills in the revocations that refer to a managed policy or a group that is newer than the backup.
+
+    The restored region lacks their content, so it is taken from the other audited writes. A task for attaching such a
+    policy, or for setting it as a boundary, gets the policy's document. A user's joining such a group gets an
+    additional task for each of the group's policies, which copies its Deny statements to the user.
+    """
     tasks = [task for write in writes for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]
     trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]
     documents = {step.target: step.value for step in trusted if step.kind is Revocation.NARROW_MANAGED_POLICY}
@@ -283,14 +297,17 @@ def _inherited(joining: Task, of_group: Task) -> Task:
 
 
 def _is_part_of_restore(record: WriteRecord, restore_time: datetime) -> bool:
-    """Whether the restored region itself wrote this record. It may deliver to the same trail."""
+    """Whether an audit record comes from the restored region, which may write to the same trail as the original."""
     event = record.event
     is_own = event.event_type != CALL or event.operation == "ReplayRevocation"
     return is_own and record.moment.is_from(restore_time.replace(microsecond=0))
 
 
 def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
-    """Merges the records of each write. The event id isn't enough: at version 2 a caller can reuse one."""
+    """Groups audit records by the write that they describe, since one write can have several records.
+
+    The event id alone doesn't identify a write, because in the older region version 2 a caller can reuse one.
+    """
     writes: dict[tuple[object, ...], Write] = {}
     for record in records:
         event, rule = record.event, RULES.get(record.event.operation, _UNKNOWN)
@@ -311,7 +328,11 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
 
 
 def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool) -> None:
-    """Creates a replay task for each revocation in `entries`, which all set one part of the state, in time order."""
+    """Decides which of the revocations of one setting, such as one key's policy, to repeat after a restore.
+
+    `entries` must be in time order. Each revocation is added to its write as a task, whose status says that it is to be
+    replayed, is superseded by a later write, or has only an unsigned audit record.
+    """
 
     def is_trusted(write: Write) -> bool:
         return write.is_signed or accepts_unsigned

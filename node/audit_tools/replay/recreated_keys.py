@@ -1,8 +1,8 @@
-"""Handles replicas that were deleted and then created again, with the same key id.
+"""Handles, after a restore, replica keys that were deleted and then created again with the same id since the backup.
 
-The restored key is then the deleted replica. It has the right material, so it must not be deleted. But it also has the
-grants and aliases that the deletion revoked, and no record lists them. So the replay cancels the deletion, applies the
-new replica's policy and tags, and leaves the key disabled.
+The backup has the old replica. Its material is the same as the new one's, so its deletion must not be repeated. But it
+also has the grants and aliases that the deletion revoked, and no audit record lists them. So the replay cancels the
+deletion, applies the new replica's policy and tags, and leaves the key disabled.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,7 +26,11 @@ RECREATION: Final = Rule(
 
 
 def follow_recreations(entries: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the entries, with steps for each CreateKey that reuses a deleted key's id. They must be in time order."""
+    """Yields the audited writes, adding replay steps to each CreateKey that recreates a deleted replica key.
+
+    The steps cancel the old replica's deletion, apply the new one's policy and tags, and leave the key disabled.
+    `entries` must be in time order.
+    """
     deleted: set[str] = set()
     recreated: set[str] = set()
     for entry in entries:
@@ -43,7 +47,7 @@ def follow_recreations(entries: Sequence[Entry]) -> Iterator[Entry]:
 
 
 def is_recreation(entry: Entry) -> bool:
-    """Whether `follow_recreations` has found this entry to reuse a key id."""
+    """Whether this audited write created a replica with a deleted key's id, as marked by `follow_recreations`."""
     return entry.record.event.operation == "CreateKey" and bool(entry.steps)
 
 

@@ -1,8 +1,8 @@
-"""Makes each step of a replay reach the user, role or group that its write was about, whatever its name is now.
+"""Makes a revocation that is repeated after a restore apply to the right user, role or group, despite renames.
 
-From region version 4 on, a record has the unique id behind each name, and steps refer to that. Older records have it
-only for a creation or a rename, so their names are followed through those. If that doesn't show whom a name means, the
-write is left to the operator.
+From region version 4 on, an audit record has the unique id for each name, and the revocation uses that id. Older
+records have the id only for a creation or a rename, so this module tracks each name through those events. If a name
+remains ambiguous, the write is reported for the operator to handle.
 """
 
 import re
@@ -60,7 +60,10 @@ _Found = list[tuple[Step, dict[_Name, _Entity | None]]]
 
 
 def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...] | Ambiguous]:
-    """Returns each entry's steps with unique ids in place of names. `entries` must be in time order."""
+    """Returns each audited write's revocations, with the names of users, roles and groups replaced by unique ids.
+
+    `entries` must be in time order.
+    """
     history = _History()
     found = [history.add(entry) for entry in entries]
     return [history.resolved(steps) for steps in found]
@@ -79,7 +82,11 @@ class _History:
         """The unique ids that can't belong to an entity which is only known by its name."""
 
     def add(self, entry: Entry) -> _Found:
-        """Returns each step of the next write, with the entities that its names stand for at that time."""
+        """Updates the history of IAM names with an audited write. Call it for each write, in time order.
+
+        Returns each of the write's revocations, with the users, roles and groups that had its names at the time of the
+        write.
+        """
         verb, name = _verb_and_name(entry.record)
         noun = name[1]
         recorded = {one: self._recorded(one, unique_id, entry) for one, unique_id in _unique_ids(entry.record).items()}
@@ -104,7 +111,10 @@ class _History:
         return found
 
     def _recorded(self, name: _Name, unique_id: str, entry: Entry) -> _Entity:
-        """Returns the entity with a recorded unique id, which earlier records may have shown only by its name."""
+        """Returns the tracked user, role or group for a name whose unique id an audit record states.
+
+        If earlier records showed that identity only by name, its existing object is reused.
+        """
         holders = self._holders.get(name, [])
         named = holders[0] if holders and entry.is_after_restore else self._current.get(name)
         is_same = named is not None and not named.unique_id and unique_id not in self._seen_ids
@@ -143,7 +153,10 @@ class _History:
         return _Entity(_NO_ID) if name in self._renamed else self._give(name, _Entity())
 
     def _only_holder(self, name: _Name) -> _Entity | None:
-        """Returns the user, role or group with this name, or None if the original and restored regions may differ."""
+        """Returns the user, role or group with this name, or None if that is ambiguous.
+
+        It is ambiguous if the name may belong to one identity in the original region, and another in the restored one.
+        """
         if name not in self._renamed:
             return self._holder(name)
         first, *others = self._holders[name]
@@ -161,14 +174,18 @@ class _History:
         return tuple(filter(None, steps))
 
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
-        """Whether a replayed step can refer to this user, role or group without the risk of reaching another.
+        """Whether a revocation that is repeated after a restore can identify this user, role or group unambiguously.
 
-        It can't for a user that the replay keeps, if its unique id is unknown and another user may get its name.
+        It can't if a user's unique id is unknown, the user isn't to be deleted, and another user may get its name.
         """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
     def _resolved_step(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
-        """Returns the step with unique ids in place of names, or None if it could only reach a name's later owner."""
+        """Returns the revocation with the names of users, roles and groups replaced by their unique ids.
+
+        Returns None if its target was deleted and has no known id, because by name it could only hit a later identity
+        with the same name.
+        """
         is_creation = step.kind in DELETIONS and step.is_undo  # It protects the new entity from a deletion by name.
         for place, name in enumerate(_names(step)):
             entity, noun = entities[name], name[1]
@@ -195,13 +212,19 @@ class _History:
 
 
 def _unique_ids(record: WriteRecord) -> dict[_Name, str]:
-    """Returns the recorded unique ids. A service-linked role stands for its service, so it is known by its name."""
+    """Returns the unique ids that an audit record gives for the names of users, roles and groups.
+
+    Service-linked roles are left out: such a role represents its service, so its name identifies it.
+    """
     recorded = (one for one in record.event.chain.unique_ids if f":role{LINKED_PATH}" not in one.arn)
     return {name: one.id for one in recorded if (name := _name_in(one.arn))}
 
 
 def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:
-    """Returns Create, Update or Delete, and the name that the write gives. The verb is empty for other writes."""
+    """Returns the verb (Create, Update or Delete) and the name from an audited write to a user, role or group.
+
+    For example, DeleteUser gives "Delete" and the user's name. Both are empty for any other operation.
+    """
     for noun in _FOLLOWED:
         verb = record.event.operation.removeprefix("iam:").removesuffix(noun.title())
         if verb in ("Create", "Update", "Delete"):
@@ -210,7 +233,10 @@ def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:
 
 
 def _names(step: Step) -> list[_Name]:
-    """Returns the step's target if it is a user, role or group, and then the group of a membership."""
+    """Returns the name of the user, role or group that a revocation applies to, or [] for any other target.
+
+    If the revocation changes a user's group membership, the group's name comes second.
+    """
     noun, _, name = (
         f"{NOUNS[step.kind]}/{step.target}".partition("/") if step.kind in NOUNS else step.target.partition("/")
     )

@@ -1,4 +1,7 @@
-"""Orders the tasks of a replay into rounds. The tasks of one round are independent, and can be sent concurrently."""
+"""Groups the revocations to repeat after a restore into batches, called rounds, that must run one after another.
+
+The revocations within a round are independent, and can be sent concurrently.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -8,7 +11,12 @@ from keycluster.node.audit_tools.replay.plan import Task
 
 
 def in_rounds(tasks: Sequence[Task]) -> Iterator[list[Task]]:
-    """Yields the rounds in order. Each task must have had its dry run."""
+    """Splits the revocations to repeat after a restore into batches (rounds), and yields them in execution order.
+
+    The tasks within a batch can run concurrently. Ordering renames needs each user's current name, from
+    `task.resource`. So the caller must first have filled in that field, by sending each task to the region as a dry
+    run.
+    """
     for phase in sorted({task.phase for task in tasks}):
         due = [task for task in tasks if task.phase == phase]
         yield [task for task in due if not _takes_name(task)]
@@ -20,7 +28,10 @@ def _takes_name(task: Task) -> bool:
 
 
 def _rename_rounds(renames: list[Task]) -> Iterator[list[Task]]:
-    """Renames each user once its new name is free. In a cycle, such as a swap, one first takes a temporary name."""
+    """Yields batches of IAM user renames, ordered so that each new name is free by the time that it is needed.
+
+    To break a cycle, such as two users swapping names, one user is first renamed to a temporary name.
+    """
     while renames:
         holders = {(task.step.account, task.resource.rpartition("/")[2].lower()): task for task in renames}
         blockers = [holders.get((task.step.account, task.step.name.lower()), task) for task in renames]

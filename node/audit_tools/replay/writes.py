@@ -1,4 +1,4 @@
-"""Reads the successful writes of a period from the audit trail, and marks those that are signed."""
+"""Reads a period's successful writes from the audit trail, and marks those whose log file has a verified signature."""
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -85,13 +85,16 @@ class Moment(NamedTuple):
         return bool(self.writer) and self.writer == other.writer and self.number > other.number
 
     def is_from(self, restore_time: datetime) -> bool:
-        """Whether the write may be the restored region's. Before region version 4, only its date tells."""
+        """Whether this write may have been made in the restored region, and not in the original one.
+
+        Audit records from before region version 4 don't say, so their time is compared with `restore_time`.
+        """
         return self.era == OWN_ERA or (self.era == 0 and not self.is_foreign and self.time >= restore_time)
 
 
 @dataclass(frozen=True, slots=True)
 class WriteRecord:
-    """The record of a successful write."""
+    """The audit record of a successful write."""
 
     event: Event
     parameters: dict[str, Any]
@@ -109,9 +112,12 @@ def read_writes(
     era: int = 0,
     restored_era: int = 0,
 ) -> Iterator[WriteRecord]:
-    """Yields the writes in all files that `coverage` lists as verified or unsigned.
+    """Yields the audit records of successful writes from the time `since` on. One write may have several records.
 
-    A write may have several records. `era` is the backup's, and `restored_era` the restored region's.
+    It reads the files that `coverage`, the result of verifying the audit trail, lists as verified or unsigned.
+
+    An era is a period between restores or corrections of the region's clock, and serves to order records across those
+    events. `era` is the backup's, and `restored_era` the restored region's.
     """
     unsigned = set(coverage.unsigned)
 
@@ -128,7 +134,11 @@ def read_writes(
 
 
 def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
-    """Gives each record its clock period (era) and its number of earlier restores, both counted from the backup."""
+    """Yields the audit records with the fields set that order them across restores and corrections of the clock.
+
+    Each such event begins a new *era*, and timestamps are comparable only within one. A record gets its era relative to
+    the backup's, and the number of restores between the backup and itself.
+    """
     eras = {record.event.chain.era for record in records} - {restored_era}
     restores = sorted(era for era in eras if era > backup_era and follows_restore(era))
     has_own_era = restored_era > backup_era
@@ -149,7 +159,12 @@ def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int)
 
 
 def earliest_date(sources: Sequence[Source], *, region: str, era: int, time: datetime, reporter: Reporter) -> datetime:
-    """Returns the earliest date of any write after `time` in `era`: `time`, unless cluster time was set back since."""
+    """Returns the timestamp from which to read the audit trail, to find all writes that were made after `time`.
+
+    That is `time` itself, unless the region's clock was later set back, which gave later writes earlier timestamps.
+    `era` numbers the period between clock corrections that `time` belongs to; corrections from earlier periods are
+    ignored.
+    """
     while True:
         query = Query(period=Period(time.replace(microsecond=0), ALWAYS.end), operation="CorrectTime")
         files = list_files(sources, account=REGION_ACCOUNT, period=query.period)

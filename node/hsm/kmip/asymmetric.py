@@ -1,6 +1,7 @@
 """Sign and Signature Verify (KMIP 1.4, 4.31 and 4.32), and RSA-OAEP for Encrypt and Decrypt.
 
-A key in the tokens is used there. A registered private key is decrypted for the duration of one call, as for `Get`.
+If the private key is held in the HSM's token, the token performs the operation. A private key that a client has
+uploaded with Register is stored encrypted instead, and this process decrypts it for the duration of one call.
 """
 
 import hashlib
@@ -45,7 +46,7 @@ _HASHES: Final[dict[Hash, hashes.HashAlgorithm]] = {
 
 @dataclass(frozen=True, slots=True)
 class Scheme:
-    """Validated Cryptographic Parameters."""
+    """The settings for a signature or for RSA-OAEP, validated from a KMIP Cryptographic Parameters structure."""
 
     mechanism: Mechanism
     hash: Hash
@@ -124,7 +125,11 @@ async def decrypt(call: Call, kept: ManagedObject, fields: Fields) -> Payload:
 
 
 def _signature_scheme(call: Call, kept: ManagedObject, fields: Fields) -> Scheme:
-    """Reads a Digital Signature Algorithm, or a Cryptographic Algorithm, Hashing Algorithm and Padding Method."""
+    """Determines the signature scheme from KMIP's Cryptographic Parameters.
+
+    A client gives either a Digital Signature Algorithm, or a Cryptographic Algorithm, Hashing Algorithm and Padding
+    Method.
+    """
     chosen = parameters_of(kept, fields)
     combined = chosen.enumeration(Tag.DIGITAL_SIGNATURE_ALGORITHM, SignatureAlgorithm)
     algorithm = chosen.enumeration(Tag.CRYPTOGRAPHIC_ALGORITHM, KeyPairAlgorithm)

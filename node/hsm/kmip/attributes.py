@@ -280,13 +280,16 @@ def link(kind: LinkType, uid: str) -> Attribute:
 
 
 def with_link(attributes: tuple[Attribute, ...], kind: LinkType, uid: str) -> tuple[Attribute, ...]:
-    """Sets the link of this kind, replacing any that the client has given."""
+    """Returns the attributes with a KMIP Link of this type to the object `uid`, replacing any link of that type."""
     others = tuple(each for each in attributes if linked((each,), kind) is None)
     return _with(others, RequestAttribute(Name.LINK, None, link(kind, uid).value), ResultReason.INVALID_FIELD)
 
 
 def linked(attributes: Iterable[Attribute], kind: LinkType) -> str | None:
-    """Returns the identifier in the first link of this kind. Skips links that a client has stored malformed."""
+    """Returns the id of the object to which the first KMIP Link attribute of this type points.
+
+    Skips malformed links.
+    """
     for each in attributes:
         if each.name == Name.LINK and isinstance(items := each.value.value, tuple):
             values = {item.tag: item.value for item in items}

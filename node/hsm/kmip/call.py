@@ -48,7 +48,10 @@ class Call:
         return self.uid
 
     def load(self, fields: Fields) -> ManagedObject:
-        """Returns the request's object, for reading or use. It may be a key that a crypto user has shared."""
+        """Returns the object that the request names, for reading or a cryptographic operation.
+
+        It is either one of the client's own objects, or a key that an HSM crypto user has allowed the client to use.
+        """
         owner, uid = self.client.owner, self.about(fields)
         return self.keeper.token_keys.find_shared(owner, uid) or self.keeper.load(owner, uid)
 

@@ -1,7 +1,9 @@
 """Encrypt and Decrypt with AES keys (KMIP 1.4, 4.29 and 4.30).
 
-A stored key is decrypted for the duration of one call, as for `Get`. The client chooses the mode, even ECB: the key is
-its own, and the specification's basic profile requires it. A key in the tokens is used there, and only with GCM.
+An ordinary KMIP key is stored encrypted, and this process decrypts it for the duration of one call. The client may
+choose any mode, even ECB, because it owns the key and KMIP's basic profile requires that.
+
+If the key is held in the HSM's token instead, the token performs the operation, and only GCM is allowed.
 """
 
 from dataclasses import dataclass

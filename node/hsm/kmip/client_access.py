@@ -1,9 +1,11 @@
-"""Access control for KMIP clients, and the officer's commands that block clients and revoke certificates.
+"""Access control for KMIP clients, and the HSM officer's commands that block clients and revoke certificates.
 
-Deleting a client's name blocks the client (it is "shut out") and revokes all its existing certificates, so restoring
-the name admits only newer ones. Members that speak version 1 of the HSM link protocol enforce the block but don't
-understand revocations. So no revocation is written while any member speaks only version 1, and the name can't be
-restored until the revocation has been written.
+Deleting a client's name blocks the client (it is "shut out") and revokes all its existing certificates. If the name is
+unblocked later, only certificates issued since then work.
+
+Cluster members on version 1 of the protocol between HSM nodes enforce the block, but don't understand revocations.
+While the cluster has such a member, the revocation is postponed. The name can't be unblocked until the revocation is
+stored, because the old certificates would work again.
 """
 
 from contextlib import suppress
@@ -93,7 +95,10 @@ class ClientAccess:
         return Spread(tuple(sorted(missing)))
 
     async def set_password(self, name: str, password: str) -> Spread:
-        """Sets a user's password, or restores a KMIP client's name for certificates issued since it was deleted."""
+        """Sets a user's password. If `name` is a KMIP client that was blocked by deleting it, this unblocks the client.
+
+        The client's certificates from before the deletion stay revoked.
+        """
         if self._awaits_revocation(name):
             if advice := await self._upgrade_advice():
                 text = f"{name} stays shut out, because its old certificates would work again: {advice}"
@@ -104,7 +109,10 @@ class ClientAccess:
         return await self._users.set_password(name, password)
 
     def _awaits_revocation(self, name: str) -> bool:
-        """Whether the client was blocked while the cluster couldn't yet revoke certificates."""
+        """Whether this KMIP client is blocked, but its certificates have yet to be revoked.
+
+        That happens if it was blocked while a cluster member ran a release without certificate revocation.
+        """
         if not name.startswith(KMIP_CLIENT) or not self._users.is_shut_out(name):
             return False
         return revocation_of(name, self._store.get).user_version < self._user_version(name)
@@ -114,7 +122,10 @@ class ClientAccess:
         return 0 if fact is None else fact.version
 
     def _newest_issue(self, name: str) -> int:
-        """Returns the current time, or the time of the client's last recorded certificate if that is later."""
+        """Returns the issue time up to which certificates must be revoked to cover all of this client's.
+
+        That is the current time, or the issue time of the client's newest known certificate if that is later.
+        """
         recorded = filter(None, map(recorded_certificate, self._store.of(FactKind.OBJECT)))
         return max([self._clock.wall() // SECOND, *(each.issued_s for each in recorded if each.name == name)])
 
@@ -133,8 +144,11 @@ class ClientAccess:
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
     async def _upgrade_advice(self) -> str:
-        """Names the members whose release may be too old to enforce a certificate revocation. Once a revocation exists,
-        members that old get no records."""
+        """Returns a message naming the members to upgrade before certificates can be revoked, or "".
+
+        It also returns "" if the cluster already has a revocation, because nothing is then replicated to members that
+        are too old to enforce it.
+        """
         if self._store.has_revocations:
             return ""
         return await upgrade_advice(hsm_features.KMIP_REVOCATIONS.since, self._sharing, self._others)

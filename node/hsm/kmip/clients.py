@@ -65,7 +65,10 @@ def client_of(
 
 
 def owner_of(name: str) -> str:
-    """Returns the owner (client or group) for a client name. Raises `NoKmipClient`."""
+    """Returns the owner of a KMIP client's objects: the client's group if its name has one, or else the client.
+
+    Raises `NoKmipClient` if the name isn't a KMIP client's.
+    """
     match = _NAME.fullmatch(name)
     if match is None:
         raise NoKmipClient(f"{name!r} is not a valid KMIP client name")

@@ -61,11 +61,11 @@ class KmipHost:
         return await self._helpers.compute(work)
 
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
-        """Encrypts under the KMIP key, which all the cluster's tokens hold and no user of the HSM link may use.
+        """Encrypts data in the token, under the cluster-wide key that is reserved for protecting KMIP objects.
 
-        If the key's encryption budget is exhausted, or was lost with other members, and after a rotation, this member
-        adds new material to the key.
-        Unlike a region's caller, a KMIP client can't switch to another key.
+        No HSM user can use that key directly. If its material may no longer encrypt, this member generates new material
+        and retries, because a KMIP client can't switch to another key as a KMS caller can. That happens after a
+        rotation, and if the material's allowance of AES-GCM encryptions is used up or was lost with other members.
         """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))

@@ -1,7 +1,8 @@
 """Create Key Pair (KMIP 1.4, 4.2). The private key is generated in a token, and never leaves the tokens unwrapped.
 
-The exception is a client whose certificate permits extractable key pairs. Its private keys are stored objects, like
-registered ones, so that permission can't expose a key that is in the tokens.
+The exception is a client whose certificate permits extractable key pairs. Its private keys are generated outside the
+token and stored encrypted, like keys uploaded with Register. So that permission gives no way to extract a key from a
+token.
 """
 
 from contextlib import suppress
@@ -131,7 +132,7 @@ def _protected(private: Attributes) -> Attributes:
 
 
 async def _failed_attempt(call: Call, private: Attributes, public: Attributes) -> ManagedObject | None:
-    """Finds the private key that an earlier, failed request with the same names has left."""
+    """Returns the private key left by an earlier, failed Create Key Pair with the same Name attributes, or None."""
     if find(private, Name.NAME) is not None:
         return await failed_attempt(call, ObjectType.PRIVATE_KEY, private)
     earlier = await failed_attempt(call, ObjectType.PUBLIC_KEY, public)

@@ -119,9 +119,10 @@ async def _keep(
 
 
 async def failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribute, ...]) -> ManagedObject | None:
-    """Finds the object left by an earlier failed request with the same name and attributes.
+    """Returns the object left by an earlier, failed attempt to create one with this name and attributes, or None.
 
-    The retry adopts it. Deleting it would be unsafe, because another member may have received it and served it.
+    The client's retry reuses that object. Deleting it would be unsafe, because another cluster member may have received
+    it and given it to a client.
     """
 
     # A key pair's public key is compared before the server has added these.
@@ -212,7 +213,10 @@ async def destroy(call: Call, fields: Fields) -> Payload:
 
 
 async def _destroy(call: Call, kept: ManagedObject) -> None:
-    """Destroys the object and its key in the tokens, if any. Then raises `HsmRefusal` unless both are durable."""
+    """Erases a KMIP object's key material, and deletes the key in the HSM tokens to which it refers, if any.
+
+    Raises `HsmRefusal` if too few cluster members have stored either deletion for it to be durable.
+    """
     keeper = call.keeper
     if token_key := kept.token_key:
         # First, so that a crash can't leave a key in the tokens whose object says "destroyed".

@@ -66,9 +66,10 @@ async def locate(call: Call, fields: Fields) -> Payload:
 
 
 def _selects_shared(wanted: Attribute) -> bool:
-    """Whether a Locate asks for shared keys.
+    """Whether a Locate request explicitly asks for the keys that HSM crypto users have shared with the client.
 
-    Other searches omit them: otherwise any crypto user could get a client to encrypt under that user's key.
+    Other searches omit those keys. If they didn't, any crypto user could share a key that matches a client's search,
+    and so trick the client into encrypting under it.
     """
     if wanted.name == Name.NAME:
         return (Fields(wanted.value).text(Tag.NAME_VALUE) or "").startswith(CRYPTO_USER)
@@ -94,7 +95,10 @@ def _fits(call: Call, kept: ManagedObject, wanted: Sequence[Attribute]) -> bool:
 
 
 def _covers(wanted: Item, value: Item, name: str) -> bool:
-    """Whether a value matches. A structure must contain the wanted fields, and a mask the wanted bits."""
+    """Whether an attribute's value matches the value `wanted` by a Locate request.
+
+    A structure matches if it contains the wanted fields, and a bit mask if it has the wanted bits.
+    """
     if isinstance(wanted.value, tuple) and isinstance(value.value, tuple):
         return all(any(_covers(each, own, "") for own in value.value) for each in wanted.value)
     if name == Name.USAGE_MASK and isinstance(wanted.value, int) and isinstance(value.value, int):

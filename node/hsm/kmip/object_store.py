@@ -65,18 +65,25 @@ class ManagedObjectStore:
         return found
 
     def find(self, owner: str, uid: str) -> ManagedObject | None:
-        """Returns a stored object, even if its creation hasn't finished."""
+        """Returns the owner's object with this id, or None.
+
+        It also finds new objects that are hidden from clients until they are replicated to a second AZ.
+        """
         found = self._shared.get(uid, even_withheld=True)
         return found if found is not None and found.owner == owner else None
 
     async def create(self, objects: Sequence[ManagedObject]) -> None:
-        """Stores new objects, or completes their failed creation. Returns once they are on disk in two AZs."""
+        """Stores new objects, and returns once they are on disk in two AZs.
+
+        An object that an earlier, failed attempt has already stored here is only replicated.
+        """
         await self._shared.create(objects)
 
     async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
-        """Copies an object's earlier revocation or destruction to enough members to make it durable.
+        """Replicates an object that is already revoked or destroyed here to enough members to make that durable.
 
-        Returns whether that completes a request which had failed on this member.
+        `weight` says which of these updates is meant. Returns True if an earlier request for it had failed on this
+        member for lack of copies, and has thus succeeded only now.
         """
         return await self._shared.confirm(kept.uid, weight)
 

@@ -50,7 +50,7 @@ SEALED: Final[msgspec.msgpack.Decoder[Sealed]] = msgspec.msgpack.Decoder(Sealed)
 
 
 def token_reference(name: bytes) -> bytes:
-    """Returns the `sealed` field of an object whose key stays in the tokens."""
+    """Encodes a reference to the key `name` in the HSM tokens, which a KMIP object stores in place of key material."""
     return msgspec.msgpack.encode(Sealed(b"", name))
 
 
@@ -82,7 +82,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
 
     @property
     def token_key(self) -> bytes:
-        """The name of the application key that this object refers to, or b"" if it has its own content."""
+        """The name of the key in the HSM tokens that this object refers to, or b"" if it isn't such a reference."""
         sealed = SEALED.decode(self.sealed) if self.sealed else None
         return b"" if sealed is None or sealed.data_key else sealed.content
 

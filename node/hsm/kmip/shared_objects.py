@@ -1,15 +1,16 @@
 """Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/state/replicated_state.py`).
 
-The record with the highest version wins, whichever member wrote it. Deactivation, compromise and destruction each raise
-the version by far more than the one before, so they win over lesser concurrent updates on other members.
-Sensitive, Extractable and the dates that end a key's use don't depend on that order (`state/restriction_records.py`).
+Any member can write an object, and the record with the highest version wins. Deactivation, compromise and destruction
+raise the version by increasingly large steps, so the more severe of two concurrent updates wins. Restrictions
+(Sensitive, Extractable and the dates that end a key's use) also get separate records, so they survive whichever update
+wins (`state/restriction_records.py`).
 
-A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
-or out of space fails the request before anything has changed. If the second fails, a new object stays withheld (hidden
-from clients), and appears only if another AZ receives it later.
+A write takes two round trips. The first is a test write in another AZ, so that a member that is down, hung or out of
+space fails the request before anything has changed. The second replicates the object. If that fails, a new object stays
+withheld (hidden from clients) until another AZ receives it.
 
-Revocation and destruction skip the first round trip: they take effect here in any case, and succeed once they are
-durable (`state/durability.py`).
+Revocation and destruction skip the test write. They always take effect on this member, and report success once enough
+members have stored them (`state/durability.py`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -43,7 +44,10 @@ _SINCE_CREATION: Final = {Name.SENSITIVE: Name.ALWAYS_SENSITIVE, Name.EXTRACTABL
 
 
 class VersionStep(IntEnum):
-    """The amount by which each kind of update raises an object's version."""
+    """The amount by which each kind of update raises a KMIP object's version number.
+
+    If members update an object concurrently, the highest version wins. So more severe updates have larger steps.
+    """
 
     CHANGE = 1
     REVOCATION = 1 << 24
@@ -78,7 +82,10 @@ class SharedObjects:
         """Objects that this process has revoked or destroyed, although the request failed."""
 
     def get(self, uid: str, *, even_withheld: bool = False) -> ManagedObject | None:
-        """Returns the object's current state, or None if it doesn't exist or is known to be in only one AZ."""
+        """Returns the KMIP object with this id, or None if it doesn't exist.
+
+        A new object that hasn't been replicated to a second AZ is returned only if `even_withheld` is true.
+        """
         store = self._sharing.store
         fact = store.get(FactKind.OBJECT, _name(uid))
         if fact is None or (store.is_withheld(fact) and not even_withheld) or (kept := _read(fact)) is None:
@@ -131,10 +138,11 @@ class SharedObjects:
             raise _too_few_copies()
 
     async def confirm(self, uid: str, weight: VersionStep) -> bool:
-        """Sends a revoked or destroyed object to all members. Raises `HsmRefusal` unless that makes it durable.
+        """Sends a revoked or destroyed object to all members. Raises `HsmRefusal` if too few store it to be durable.
 
-        Call it before telling a client that nothing is left to do. Returns whether this completes a request of that
-        kind that failed on this member.
+        Call it before telling a client that the object is already revoked or destroyed. `weight` says which of these
+        updates is meant. Returns True if an earlier request for it had failed on this member, and has thus succeeded
+        only now.
         """
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None
@@ -193,7 +201,11 @@ class SharedObjects:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
 
     async def _record_restrictions(self, fact: Fact) -> list[Fact]:
-        """Returns the records of the restrictions that an object got after its creation. Stores any that is missing."""
+        """Returns the replicated records which say that an object was made Sensitive or non-Extractable after creation.
+
+        It creates any that are missing. They are separate from the object's own record, `fact`, so that a concurrent
+        update of the object can't undo the restriction.
+        """
         kept, store, records = _read(fact), self._sharing.store, list[Fact]()
         for flag, since_creation in _SINCE_CREATION.items():
             if kept is not None and kept.number(flag) == STRICTER[flag] and not kept.number(since_creation):
@@ -251,7 +263,7 @@ class SharedObjects:
 
 
 def all_marks(owner: str, texts: Iterable[str] = ()) -> list[str]:
-    """Returns the index terms scoped to an owner. The first matches all of the owner's objects."""
+    """Returns keys for the search index: `owner`, which matches all of its objects, and `owner/text` for each text."""
     return [owner, *(f"{owner}/{text}" for text in texts)]
 
 

@@ -1,7 +1,8 @@
-"""KMIP's view of application keys, which exist in the clear only inside the tokens.
+"""Gives KMIP clients access to keys that are held in the HSM tokens, and never leave them in plaintext.
 
-An owner (a client or a group) is the account `kmip/OWNER`. It can use the private keys that it created, and the keys
-that a crypto user has shared with that account. Shared keys appear as read-only objects that aren't stored.
+Each KMIP owner (a client or a group of clients) acts as the HSM user `kmip/OWNER`. It can use the private keys that it
+created, and the keys that a crypto user has shared with it. A shared key appears as a read-only KMIP object, which is
+built on demand and not stored.
 """
 
 from collections.abc import Iterator
@@ -61,7 +62,10 @@ _PERMANENT: Final = {
 
 
 class TokenKeys:
-    """Creates, finds, uses and deletes an owner's application keys. May raise `HsmRefusal` or `KmipRefusal`."""
+    """Creates, finds, uses and deletes keys in the HSM tokens on behalf of a KMIP client or group (the owner).
+
+    Methods may raise `HsmRefusal` or `KmipRefusal`.
+    """
 
     def __init__(self, keys: ApplicationKeys, host: KmipHost, shared: SharedObjects, *, entropy: Entropy) -> None:
         self._keys = keys
@@ -70,7 +74,10 @@ class TokenKeys:
         self._entropy = entropy
 
     async def generate(self, owner: str, key_type: KeyType, usage: Usage, *, uid: str) -> bytes:
-        """Returns the new key's name. Its label is the KMIP identifier, so that the officer can match the two."""
+        """Generates a key in the HSM's token for a KMIP client, and returns the key's internal name.
+
+        The key is labelled with `uid`, so that an administrator can tell which KMIP object it belongs to.
+        """
         request = GenerateKey(Creation(self._entropy.random_bytes(KEY_NAME_BYTES)), key_type, usage, Attributes(uid))
         with self._translated():
             return (await self._keys.generate(_account(owner), request)).name
@@ -92,7 +99,11 @@ class TokenKeys:
             await self._keys.delete(_account(owner), name)
 
     async def begin_deletion(self, owner: str, name: bytes) -> None:
-        """Deletes a key on the reachable members, even if they are too few. The caller must make that durable."""
+        """Deletes a key from the tokens of all reachable cluster members.
+
+        Unlike `delete`, it succeeds even if too few members were reached for the deletion to be durable. The caller
+        must ensure that afterwards.
+        """
         try:
             await self.delete(owner, name)
         except HsmRefusal as refusal:
@@ -100,7 +111,11 @@ class TokenKeys:
                 raise
 
     async def remove_share(self, owner: str, uid: str) -> Attribute | None:
-        """Revokes a share, or repeats that. Returns the key's Object Group, or None if `uid` is no shared key."""
+        """Gives up the KMIP owner's access to a key that a crypto user has shared with it. Idempotent.
+
+        The key itself isn't deleted. Returns the Object Group attribute that marks keys as shared, or None if `uid`
+        isn't a key that was shared with this owner.
+        """
         try:
             account, name = _account(owner), bytes.fromhex(uid.removesuffix(PUBLIC_SUFFIX))
         except ValueError:
@@ -142,7 +157,11 @@ def _account(owner: str) -> Account:
 
 
 def _as_objects(owner: str, info: ObjectInfo) -> list[ManagedObject]:
-    """Describes a shared key. The owner's own keys are skipped, because their stored objects restrict their use."""
+    """Presents a key that a crypto user has shared with `owner` as KMIP objects: one for AES, two for a key pair.
+
+    Returns [] for other types, and for the owner's own keys. Those already have stored KMIP objects, whose restrictions
+    a second object would bypass.
+    """
     key_type, usage, uid = info.key_type, Usage(info.usage), info.name.hex()
     if key_type is None or key_type is KeyType.HMAC or info.owner == _account(owner).name:
         return []

@@ -79,7 +79,7 @@ class MechanismRefused(TokenError):
 
 
 class Use(Struct, frozen=True, array_like=True):
-    """One AES-256-GCM encryption or decryption with a tenant key."""
+    """A request for one AES-256-GCM encryption or decryption with a key in the token."""
 
     key: bytes
     encrypts: bool
@@ -95,7 +95,7 @@ class Use(Struct, frozen=True, array_like=True):
 
 
 class MaskedKey(Struct, frozen=True, array_like=True):
-    """An application key as members replicate it."""
+    """A crypto user's key, wrapped for replication under a masking key, which only the cluster's tokens hold."""
 
     key_type: KeyType
     wrapped: bytes
@@ -163,37 +163,48 @@ class Token(Protocol):
     async def has_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> bool: ...
 
     async def masking_keys(self) -> set[MaskingKeyId]:
-        """Lists the masking keys. Slower than `has_masking_key`."""
+        """Lists the token's masking keys, which wrap other keys for replication. Slower than `has_masking_key`."""
         ...
 
     async def make_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> None:
-        """Generates a masking key, on one member only. Does nothing if the token already has it."""
+        """Generates a masking key, which wraps other keys for replication, unless the token has one with this id.
+
+        Call it on one cluster member only. The others must import that member's key.
+        """
         ...
 
     async def has_unrestricted_masking_key(self) -> bool:
-        """Whether a masking key allows every mechanism, as in release 0.2.0. `take_masking_key` replaces such a key."""
+        """Whether the token has a masking (key-wrapping) key that isn't limited to the key wrap mechanism.
+
+        Release 0.2.0 created such keys. Importing the key again with `take_masking_key` replaces it by a limited copy.
+        """
         ...
 
     async def make_transport_key(self) -> bytes:
-        """Generates a transport key pair and returns its public key. Destroys any earlier, unused pair.
+        """Generates a single-use key pair for receiving the cluster's masking (key-wrapping) keys from another token.
 
-        The pair exists only in memory. If the token's process exits, generate a new one.
+        Returns the public key, and destroys any earlier, unused pair. The pair exists only in memory, so the caller
+        must generate a new one if the token's process exits.
         """
         ...
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
-        """Wraps all masking keys for the token that holds the private key of `transport_key`.
+        """Exports the masking keys, which wrap all replicated keys, under another token's public `transport_key`.
 
-        The caller must have verified that `transport_key` belongs to a member. Raises `KeyNotAccepted`.
+        The caller must have verified that `transport_key` belongs to a cluster member. Raises `KeyNotAccepted`.
         """
         ...
 
     async def take_masking_key(self, wrapped: bytes, *, generation_max: int = 0) -> None:
-        """Imports the wrapped masking keys that the token lacks. Destroys the transport key pair, even on failure.
+        """Imports those of the cluster's masking keys, which wrap all replicated keys, that this token lacks.
 
-        `generation_max` is the generation of the CA that vouches for the sender. Otherwise a member could plant the
-        keys of the rotation that removes it. Raises `KeyNotAccepted` if a key is of a later generation, if they can't
-        be unwrapped, or the token has a different key with the same id.
+        They must be wrapped under the public key from `make_transport_key`. That key pair is then destroyed, even on
+        failure. Raises `KeyNotAccepted` if the keys can't be unwrapped, or the token has a different key with the same
+        id.
+
+        Each rotation of the cluster's CA also creates a new, numbered generation of masking keys. `generation_max` is
+        the number of the CA that certified the sender, and keys with a higher number raise `KeyNotAccepted` too. This
+        check keeps a member from planting keys that it knows for a future rotation that is meant to lock it out.
         """
         ...
 
@@ -207,7 +218,10 @@ class Token(Protocol):
     # Tenant keys.
 
     async def make_key(self) -> bytes:
-        """Generates a tenant key and returns it wrapped under the masking key. The token doesn't store it."""
+        """Generates an AES-256 key, and returns it wrapped under the masking key that all the cluster's tokens share.
+
+        The token doesn't store the new key until it is passed to `take_key`.
+        """
         ...
 
     async def take_key(self, name: bytes, wrapped: bytes) -> None:
@@ -236,22 +250,34 @@ class Token(Protocol):
     # Application keys. Their names are 16 bytes long, and separate from those of tenant keys.
 
     async def make_application_key(self, key_type: KeyType) -> MaskedKey:
-        """Generates a key and returns it wrapped under a masking key. The token doesn't store it."""
+        """Generates a key for a crypto user, and returns it wrapped under a key that all the cluster's tokens share.
+
+        The token doesn't store the new key until it is passed to `take_application_key`.
+        """
         ...
 
     async def import_key(self) -> ImportKey:
-        """Returns the public key for wrapped imports. The pair exists only in memory, and serves many imports."""
+        """Returns the public key under which users wrap the keys that they want to import.
+
+        The key pair exists only in memory, and is reused for many imports.
+        """
         ...
 
     async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
-        """Rewraps a key from the import key to a masking key. The token doesn't store it.
+        """Converts a key that a user has wrapped for import to the form in which the cluster replicates keys.
+
+        The token unwraps it with the private half of `import_key`, and wraps it under a cluster-wide masking key,
+        without storing it.
 
         Raises `KeyNotAccepted` if it can't be unwrapped, or doesn't match `key_type` and `public_key`.
         """
         ...
 
     async def take_application_key(self, name: bytes, key: MaskedKey) -> None:
-        """Stores a key as `name` and verifies it. Does nothing if it exists. Raises `KeyNotAccepted` or `TokenFull`."""
+        """Unwraps a crypto user's key, verifies it and stores it in the token as `name`, unless that name exists.
+
+        Raises `KeyNotAccepted` or `TokenFull`.
+        """
         ...
 
     async def delete_application_key(self, name: bytes) -> None:
@@ -263,10 +289,11 @@ class Token(Protocol):
         ...
 
     async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:
-        """Performs a batch of operations, and returns one result for each, in order.
+        """Performs a batch of operations with crypto users' keys, and returns one result for each, in order.
 
-        An error is a `KeyMissing`, `CiphertextRefused`, `MechanismRefused` or `TokenFailed`. Neither this call nor
-        `make_application_key` blocks the event loop or delays `use`.
+        A failed operation's result is a `KeyMissing`, `CiphertextRefused`, `MechanismRefused` or `TokenFailed`. Like
+        `make_application_key`, it can be slow, but neither blocks the event loop nor delays the AES-GCM operations of
+        `use`.
         """
         ...
 

@@ -1,7 +1,9 @@
-"""Names the masking keys, and packs them for another token or a backup (docs/internals/formats.md, "Masking keys").
+"""Identifies and serialises masking keys, under which a cluster's tokens wrap all other keys for replication.
 
-Each rotation adds a *generation* of masking keys. A token wraps new keys under one generation, and keeps the earlier
-ones to unwrap earlier keys: a stored key can't be extracted, so it can't be wrapped again.
+They are serialised for another token or for a backup (docs/internals/formats.md, "Masking keys").
+
+Each rotation adds a new set of masking keys, called a *generation*. A token wraps new keys under one generation. It
+keeps the earlier generations to unwrap older keys, which can't be extracted from the token to be wrapped again.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,7 +18,10 @@ MAGIC: Final = b"KCHSMK\x00\x02"
 
 
 class Purpose(StrEnum):
-    """The keys that a masking key wraps. A PKCS #11 token has several masking keys for `APPLICATIONS`."""
+    """The category of keys that a masking key wraps for replication between tokens.
+
+    For `APPLICATIONS`, the keys of crypto users, a PKCS #11 token has several masking keys, divided by key type.
+    """
 
     KEY_STORES = "stores"
     APPLICATIONS = "applications"
@@ -49,12 +54,18 @@ PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
 
 
 def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
-    """Returns the ids of the masking keys in `generation` that have the same purposes as those in `held`."""
+    """Returns the ids in `held` with their generation, the number of the key rotation, replaced by `generation`.
+
+    These identify the masking (key-wrapping) keys that correspond to the held ones after that rotation.
+    """
     return {MaskingKeyId(generation, id_.purpose) for id_ in held}
 
 
 def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:
-    """Packs masking keys, which may be wrapped. Uses the format of release 0.3.0 if that release knows all of them."""
+    """Serialises a set of masking (key-wrapping) keys, in plaintext or wrapped, as one byte string.
+
+    For compatibility it uses the format of release 0.3.0, unless the set has a key that this format can't express.
+    """
     for slots in _plain_layouts(names):
         if keys.keys() == set(slots):
             return b"".join(keys[slot] for slot in slots)
@@ -62,7 +73,7 @@ def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:
 
 
 def unpack(content: bytes, names: Sequence[str], *, size: int) -> dict[Slot, bytes]:
-    """Reverses `pack`, for keys of `size` bytes each. Raises `ValueError`."""
+    """Parses the masking keys that `pack` has serialised, each `size` bytes long. Raises `ValueError`."""
     for slots in _plain_layouts(names):
         if len(content) == size * len(slots) and not content.startswith(MAGIC):
             return {slot: content[size * number : size * (number + 1)] for number, slot in enumerate(slots)}

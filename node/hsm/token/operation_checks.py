@@ -30,7 +30,7 @@ _MECHANISMS: Final = {key_type: mechanisms_of(key_type) for key_type in KeyType}
 
 
 def size_of(key_type: KeyType) -> int:
-    """Returns the bytes in the key's modulus, curve order or value."""
+    """Returns the length in bytes of an RSA key's modulus, an EC key's curve order, or a secret key."""
     return _SIZES[key_type]
 
 

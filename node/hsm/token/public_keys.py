@@ -1,4 +1,4 @@
-"""The public halves of application keys and recovery keys, for both kinds of token."""
+"""Parses and checks the public keys of crypto users' key pairs and of backups, for software and PKCS #11 tokens."""
 
 from typing import Final, TypeAlias
 

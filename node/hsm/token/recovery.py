@@ -1,7 +1,8 @@
-"""Masking keys under an RSA key, for backups. Both kinds of token use the same format.
+"""Wraps a cluster's masking keys, which wrap all its other keys, under the RSA recovery key of a backup.
 
-It is the format in which PKCS #11 tokens send masking keys to each other: one RSA-OAEP block for each key, packed by
-`masking.py`. The hash is SHA-1, the only one that SoftHSM supports; OAEP doesn't rely on collision resistance.
+Software and PKCS #11 tokens both use the format in which PKCS #11 tokens send masking keys to each other: one RSA-OAEP
+block for each key, serialised by `masking.py`. The hash is SHA-1, the only one that SoftHSM supports. That is safe,
+because OAEP doesn't rely on collision resistance.
 """
 
 from collections.abc import Mapping
@@ -36,7 +37,10 @@ def wrap_each(masking_keys: Mapping[Slot, bytes], to: rsa.RSAPublicKey, names: t
 
 
 def unwrap_each(wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenKind) -> dict[Slot, bytes]:
-    """Decrypts the result of `Token.back_up_masking_keys`. Raises `KeyNotAccepted`."""
+    """Decrypts the masking (key-wrapping) keys in a backup with the private recovery key.
+
+    `wrapped` comes from `Token.back_up_masking_keys`. Raises `KeyNotAccepted`.
+    """
     try:
         blocks = unpack(wrapped, SOFTWARE_NAMES if kind is TokenKind.SOFTWARE else PKCS11_NAMES, size=_BLOCK_BYTES)
         return {slot: recovery_key.decrypt(block, _OAEP) for slot, block in blocks.items()}
@@ -47,7 +51,9 @@ def unwrap_each(wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenK
 def rewrap_masking_keys(
     wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenKind, transport_key: bytes, entropy: Entropy
 ) -> bytes:
-    """Turns the result of `Token.back_up_masking_keys` into the argument of a new token's `take_masking_key`.
+    """Decrypts a backup's masking (key-wrapping) keys, and wraps them under a new token's public `transport_key`.
+
+    `wrapped` comes from `Token.back_up_masking_keys`, and the result is for `Token.take_masking_key`.
 
     The masking keys pass through this process's memory. That reveals nothing new: the caller has the backup and the
     recovery key. Raises `KeyNotAccepted`.

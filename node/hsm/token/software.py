@@ -71,7 +71,7 @@ _APPLICATION_KEYS: Final = "application-keys"
 
 
 class _Content(Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The contents of `token.sealed`."""
+    """The contents of the software token's encrypted file `token.sealed`, which holds its key-wrapping keys."""
 
     masking_key: bytes = b""
     application_masking_key: bytes = b""
@@ -90,7 +90,7 @@ class _Content(Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class _Named(Struct, frozen=True, array_like=True):
-    """The contents of a key file."""
+    """The contents of a key's file: the key and its name, so that one file can't be substituted for another."""
 
     name: bytes
     key: bytes
@@ -306,7 +306,10 @@ class SoftwareToken:
         return key
 
     def _unwrapping_keys(self, purpose: Purpose) -> list[bytes]:
-        """Returns the masking keys of all generations, newest first. Raises `TokenFailed` if there is none."""
+        """Returns the current and all earlier masking (key-wrapping) keys for this purpose, newest first.
+
+        Raises `TokenFailed` if there is none.
+        """
         keys = [key for (_, name), key in sorted(self._masking_keys.items(), reverse=True) if name == purpose]
         if not keys:
             raise TokenFailed(NOT_ENABLED[purpose])

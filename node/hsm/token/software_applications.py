@@ -1,6 +1,7 @@
-"""The software token's application keys: their files, their cache and the threads that compute with them.
+"""Stores crypto users' keys (application keys) for the software token, caches them, and uses them in threads.
 
-A masked key is its type and material, under the application masking key with AES key wrap with padding (RFC 5649).
+For replication, a key is *masked*: its type and material are wrapped under a key that all the cluster's tokens share,
+using AES key wrap with padding (RFC 5649).
 """
 
 from collections import OrderedDict
@@ -103,9 +104,10 @@ class SoftwareApplicationKeys:
         return await _in_thread(rewrap, self._operations)
 
     async def take(self, name: bytes, key: MaskedKey, masking_keys: Callable[[], Sequence[bytes]]) -> None:
-        """Unwraps an application key and stores it as `name`, unless that exists.
+        """Unwraps a crypto user's key and stores it as `name`, unless that name exists.
 
-        `masking_keys` is called under the lock, so that nothing is stored after `zeroise`.
+        `masking_keys` returns the keys to unwrap with. It is called under the write lock, so that an import which races
+        with erasing the token (`zeroise`) fails instead of leaving a key behind.
         """
         async with self._writing:
             if name in self.names:

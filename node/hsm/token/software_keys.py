@@ -107,7 +107,10 @@ def checked_material(key_type: KeyType, material: bytes, public_key: bytes) -> b
 
 
 def _is_consistent(key: LoadedKey) -> bool:
-    """Whether an RSA key's numbers fit together (RFC 8017, 3.2). The pairwise test then rules out composite factors."""
+    """Whether an RSA private key's components are consistent with each other (RFC 8017, 3.2).
+
+    It doesn't test that the factors are prime. A later test signature rules out composite ones.
+    """
     if not isinstance(key, rsa.RSAPrivateKey):
         return True
     numbers = key.private_numbers()

@@ -1,7 +1,8 @@
-"""Generates, imports, stores and deletes application keys, in a worker process.
+"""Generates, imports, stores and deletes crypto users' keys (application keys), in a PKCS #11 worker process.
 
-A masked private key is PKCS #8 under AES key wrap with padding (RFC 5649). A masked secret key has the format of a
-tenant key: AES key wrap (RFC 3394), followed by its proof.
+For replication, a key is *masked*: wrapped under a key that all the cluster's tokens share. A private key is wrapped as
+PKCS #8, with AES key wrap with padding (RFC 5649). A secret key is wrapped with AES key wrap (RFC 3394), and followed
+by a key check value (its proof), in the same format as a key store's keys.
 """
 
 from collections.abc import Callable, Mapping
@@ -160,9 +161,10 @@ class ApplicationKeyAdmin:
     # Stored keys.
 
     def take_key(self, call: TakeApplicationKey) -> Answer:
-        """Unwraps an application key, and stores it in the token without checking for duplicates.
+        """Unwraps a crypto user's key, and stores it in the token without checking for duplicates.
 
-        It verifies a temporary copy first, which tells a bad key from a full token.
+        The key is first unwrapped and verified as a session object. If storing it then fails, the cause is known to be
+        a full token and not a bad key.
         """
         key_type, token = call.key.key_type, self._token
         family, label = Family.of(key_type), application_label(key_type, call.name)
@@ -181,7 +183,10 @@ class ApplicationKeyAdmin:
         return []
 
     def _masking_key_of(self, masked: MaskedKey) -> int:
-        """Returns the masking key that unwraps a key. Raises `KeyNotAccepted`, or `TokenFailed` if there is none."""
+        """Returns the handle of the masking (key-wrapping) key under which `masked` was wrapped.
+
+        Raises `KeyNotAccepted` if none unwraps it, or `TokenFailed` if the token has no masking key to try.
+        """
         family = Family.of(masked.key_type)
         error: TokenError = TokenFailed(NOT_ENABLED[family.purpose])
         for under in self._masking.newest_first(family):

@@ -1,7 +1,8 @@
-"""The masking keys of application keys, one for each `Family` and generation.
+"""Manages the masking keys that wrap crypto users' keys for replication: one per key family (such as RSA) and rotation.
 
-Such a key can't unwrap an AES test key, as a key store's masking key does to identify itself. Its *witness* is
-therefore a constant key wrapped under it. Its CKA_ID is the witness and the node's mark (`objects.py`).
+A masking key can't be read, so it is recognised by a check value, its *witness*: a constant key wrapped under it. (The
+masking key for key stores is recognised by unwrapping an AES test key, which these can't do.) Its CKA_ID is the witness
+followed by an HMAC that shows that this node stored it (`objects.py`).
 """
 
 import hmac
@@ -27,21 +28,28 @@ def masking_key_label(family: Family, generation: int = 0) -> str:
 
 
 class ApplicationMaskingKeys:
-    """Finds, verifies and stores the masking keys. Those with one id are used and replicated only as a complete set."""
+    """Finds, verifies and stores the masking keys, which wrap crypto users' keys for replication.
+
+    One `MaskingKeyId` can cover several keys, one per key family (such as RSA or EC). They are used and replicated only
+    if the token has all of them.
+    """
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token
         self._module = token.module
 
     def wrapping(self, family: Family) -> Mechanism:
-        """Returns the mechanism with which the family's masking key wraps."""
+        """Returns the PKCS #11 mechanism that wraps keys of this family (RSA, EC, AES or HMAC) for replication."""
         return self._token.padded_key_wrap if family in (Family.RSA, Family.EC) else Mechanisms.AES_KEY_WRAP
 
     def template(self, family: Family) -> Template:
         return application_templates.masking_key(family, self.wrapping(family))
 
     def complete_set(self, id_: MaskingKeyId) -> Mapping[Family, int]:
-        """Returns the handles of all masking keys with this id, or nothing if one is missing."""
+        """Returns the handle of the masking (key-wrapping) key for each key family, such as RSA, that `id_` covers.
+
+        Returns an empty mapping if the token lacks any of them.
+        """
         keys = {}
         for family in Family.having(id_.purpose):
             key = self.find(family, id_.generation)
@@ -62,9 +70,9 @@ class ApplicationMaskingKeys:
         return keys[family]
 
     def newest_first(self, family: Family) -> Iterator[int]:
-        """Yields the masking keys for this family of key types, newest generation first.
+        """Yields the handles of the masking keys that wrap keys of this family, from the latest rotation to the first.
 
-        Only the process that stores them sees all.
+        Only the worker process that stores masking keys is sure to see all of them. Other workers may miss some.
         """
         for generation in self._generations(family):
             if keys := self.complete_set(MaskingKeyId(generation, family.purpose)):
@@ -83,7 +91,11 @@ class ApplicationMaskingKeys:
         return None
 
     def take_all(self, id_: MaskingKeyId, unwraps: Mapping[Family, Unwrap]) -> None:
-        """Imports another member's masking keys. They replace an incomplete set, which a crash may have left."""
+        """Imports another member's masking (key-wrapping) keys with this id, one for each key family in `unwraps`.
+
+        If the token has only part of that set, as after a crash, keys that differ are replaced. If it has the whole
+        set, a key that differs raises `KeyNotAccepted`.
+        """
         is_complete = bool(self.complete_set(id_))
         for family, unwrap in unwraps.items():
             witness, own = self._witness_of_wrapped(family, unwrap), self.find(family, id_.generation)
@@ -94,7 +106,10 @@ class ApplicationMaskingKeys:
             self.store(family, id_.generation, unwrap)
 
     def store(self, family: Family, generation: int, unwrap: Unwrap) -> None:
-        """Stores a masking key in place of any earlier one of this generation. Raises `KeyNotAccepted`."""
+        """Stores the masking (key-wrapping) key for one key family and one rotation (`generation`).
+
+        It replaces any existing key of that family and generation. Raises `KeyNotAccepted`.
+        """
         label, witness = masking_key_label(family, generation), self._witness_of_wrapped(family, unwrap)
         self._token.destroy(*(key.handle for key in self._token.marked(label)))
         self._token.forget(label)
@@ -105,7 +120,11 @@ class ApplicationMaskingKeys:
         self._token.look()
 
     def is_protected(self, family: Family, key: int) -> bool:
-        """Whether the key has its attributes, unwraps nothing as a readable secret, and can't wrap itself."""
+        """Tests whether the token enforces the restrictions on a masking key, which wraps other keys for replication.
+
+        The key must have its template's attributes. Attempts to unwrap a key with it as a readable secret, and to wrap
+        it under itself, must fail.
+        """
         if not self._token.has_attributes(key, self.template(family)):
             return False
         session, wrapping, witness = self._token.session, self.wrapping(family), self._witness(family, key)

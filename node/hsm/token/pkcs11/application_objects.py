@@ -1,6 +1,7 @@
-"""Application keys as token objects, and their authentication.
+"""Labels crypto users' keys in a PKCS #11 token, and verifies that an object is the key that its label names.
 
-The label is the key's type and name. As in `objects.py`, the ID is a proof and the node's mark. The proof is:
+The label is the key's type and name. As in `objects.py`, CKA_ID has a check value for the key (the *proof*), followed
+by an HMAC that shows that this node stored the key. The proof is:
 
     AES   a nonce and the GCM tag of an empty message
     HMAC  the start of the HMAC-SHA-256 of a constant, as long as the proof of an AES key

@@ -27,7 +27,7 @@ from keycluster.node.hsm.token.pkcs11.templates import (
 
 
 class Family(StrEnum):
-    """The key types that share a masking key."""
+    """A group of key types, such as all RSA sizes, that are wrapped for replication under the same masking key."""
 
     RSA = "rsa"
     EC = "ec"
@@ -98,7 +98,10 @@ def masking_key(family: Family, wrapping: Mechanism) -> Template:
 
 
 def new_key(family: Family) -> Template:
-    """Returns the attributes of a generated or imported key, which only its process sees until it is wrapped."""
+    """Returns the PKCS #11 template for a key that was just generated or imported, and is about to be wrapped.
+
+    The key is a session object, so no other process can see it.
+    """
     return temporary(changed(STORED_KEYS[family], {CKA.EXTRACTABLE: True}))
 
 

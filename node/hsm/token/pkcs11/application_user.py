@@ -27,7 +27,10 @@ _BAD_CIPHERTEXT: Final = {
 
 
 class ApplicationKeyUser:
-    """Performs operations, and caches the handles of keys that it has verified as the node's own."""
+    """Performs cryptographic operations with crypto users' keys in a PKCS #11 token.
+
+    It verifies that each key was stored by this node, and not planted in the token, and then caches its handle.
+    """
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token

@@ -69,7 +69,7 @@ WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES
 
 
 class _MaskingKey(NamedTuple):
-    """A masking key for tenant keys."""
+    """A key that wraps the tenant's AES keys for replication, and a wrapped test key that identifies it."""
 
     handle: int
     witness: bytes
@@ -106,7 +106,10 @@ class KeyAdmin:
         return [b""] if self._unrestricted_masking_keys() else []
 
     def _unrestricted_masking_keys(self) -> list[int]:
-        """Returns the first masking key's copies that allow every mechanism, although the module can limit them."""
+        """Returns the token's copies of the cluster's first masking (key-wrapping) key that allow every mechanism.
+
+        Release 0.2.0 stored the key that way. A copy counts only if the module supports CKA_ALLOWED_MECHANISMS.
+        """
         template = self._masking_template()
         keys = (key.handle for key in self._token.marked(MASKING_KEY_LABEL))
         return [key for key in keys if not self._token.has_attributes(key, template)]
@@ -126,9 +129,10 @@ class KeyAdmin:
 
     @contextmanager
     def _new_masking_key(self) -> Iterator[Unwrap]:
-        """Generates a masking key, and yields a function that unwraps it.
+        """Generates a masking (key-wrapping) key, wraps it, and yields a function that unwraps it.
 
-        So the first member imports it as later members do, and it gets the same attributes.
+        This detour lets the generating member store the key by unwrapping, as all other members do. The key therefore
+        has the same attributes in every token.
         """
         new = self._module.generate_key(self._token.session, NEW_MASKING_KEY)
         carrier = self._module.generate_key(self._token.session, CARRIER_KEY)
@@ -186,10 +190,11 @@ class KeyAdmin:
         return []
 
     def _take_masking_key(self, generation: int, unwrap: Unwrap) -> None:
-        """Imports a masking key by unwrapping it twice.
+        """Stores a masking (key-wrapping) key in the token, by calling `unwrap` twice.
 
-        The first copy is a session object. It generates the witness (a wrapped test key), which is stored in the ID of
-        the second, persistent copy.
+        The stored key's CKA_ID must contain a test key wrapped under it, by which it is recognised later. So the first
+        call creates a session object to wrap that test key, and the second creates the persistent object with its
+        CKA_ID.
         """
         try:
             copy = unwrap(temporary(MASKING_KEY))
@@ -211,7 +216,10 @@ class KeyAdmin:
             self._token.forget(label)
 
     def _masking_template(self) -> Template:
-        """Limits the masking key to AES key wrap, if the module knows CKA_ALLOWED_MECHANISMS."""
+        """Returns the PKCS #11 template for a masking key, which wraps other keys for replication.
+
+        It allows only AES key wrap, if the module supports CKA_ALLOWED_MECHANISMS.
+        """
         limit = only_mechanism(Mechanisms.AES_KEY_WRAP)
         try:
             self._token.destroy(self._module.generate_key(self._token.session, (*limit, *NEW_MASKING_KEY)))

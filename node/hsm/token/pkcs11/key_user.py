@@ -11,7 +11,10 @@ from keycluster.node.hsm.token.pkcs11.objects import OpenToken, TenantKey
 
 
 class KeyUser:
-    """Performs encryptions and decryptions, and caches the handles of keys that it has verified as the node's own."""
+    """Encrypts and decrypts with the AES keys in a PKCS #11 token.
+
+    It verifies that each key was stored by this node, and not planted in the token, and then caches its handle.
+    """
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token

@@ -139,7 +139,7 @@ class Probe(Call, frozen=True):
 
 
 class EndProbe(Call, frozen=True):
-    """Closes the probe's session, which destroys its objects."""
+    """Closes the session in which the module's features were tested, which destroys the test keys."""
 
 
 class Open(Call, frozen=True):
@@ -190,19 +190,22 @@ class RandomBytes(Call, frozen=True):
 
 
 class HasMaskingKey(Call, frozen=True):
-    """Checks for a masking key. The response is empty if there is none."""
+    """Asks whether the token has a masking key, which wraps keys for replication. An empty response means no."""
 
     id_: MaskingKeyId = FIRST_MASKING_KEY
 
 
 class ListMaskingKeys(Call, frozen=True):
-    """Lists the masking keys, each as a `MaskingKeyId` in msgpack."""
+    """Lists the token's masking keys, which wrap keys for replication, each as a `MaskingKeyId` in msgpack."""
 
     seconds: ClassVar[float] = 120.0
 
 
 class HasUnrestrictedMaskingKey(Call, frozen=True):
-    """Checks for a masking key that allows every mechanism. The response is empty if there is none."""
+    """Asks whether the token has a masking (key-wrapping) key that isn't limited by CKA_ALLOWED_MECHANISMS.
+
+    An empty response means no.
+    """
 
 
 class MakeMaskingKey(Call, frozen=True):
@@ -212,7 +215,10 @@ class MakeMaskingKey(Call, frozen=True):
 
 
 class MakeTransportKey(Call, frozen=True):
-    """Generates a transport key pair and returns its RSA modulus. Takes half a minute on slow hardware."""
+    """Generates the RSA key pair with which the token receives the cluster's wrapping keys, and returns its modulus.
+
+    Takes half a minute on slow hardware.
+    """
 
     seconds: ClassVar[float] = 120.0
 
@@ -269,13 +275,19 @@ class MakeApplicationKey(ApplicationKeyCall, frozen=True):
 
 
 class GetImportKey(ApplicationKeyCall, frozen=True):
-    """Returns the public key for wrapped imports. The first call generates it, and may wait for other RSA keys."""
+    """Requests the RSA public key under which users wrap the keys that they import.
+
+    The first call generates the key pair, and may be queued behind the generation of other RSA keys.
+    """
 
     seconds: ClassVar[float] = 300.0
 
 
 class MaskImportedKey(ApplicationKeyCall, frozen=True):
-    """Returns an imported key's wrapped form and public key. May wait for the generation of RSA keys."""
+    """Rewraps a key that a user imports under the cluster's masking key, so that it can be replicated.
+
+    Returns the wrapped key and its public key. The call may be queued behind the generation of RSA keys.
+    """
 
     seconds: ClassVar[float] = 120.0
 
@@ -295,7 +307,7 @@ class DeleteApplicationKey(ApplicationKeyCall, frozen=True):
 
 
 class ListApplicationKeys(ApplicationKeyCall, frozen=True):
-    """Lists the application keys, without the partial ones."""
+    """Lists crypto users' keys in the token, except half-written ones that an interrupted import has left."""
 
     seconds: ClassVar[float] = 300.0
 

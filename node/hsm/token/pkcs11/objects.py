@@ -50,7 +50,10 @@ class TenantKey:
 
 
 class OpenToken:
-    """A token with the user logged in. `officer` invalidates all handles; `wipe` also replaces `session`."""
+    """A session with a PKCS #11 token, logged in as the user, with a cache of the token's objects.
+
+    Calling `officer` or `wipe` invalidates all object handles, and `wipe` also opens a new `session`.
+    """
 
     def __init__(self, module: Module, opening: Open, files: TokenFiles) -> None:
         """Logs in as the user. Raises `TokenFailed`, or `PinRefused` if the token rejects the PIN."""
@@ -133,7 +136,10 @@ class OpenToken:
         self.module.destroy_object(self.session, key)
 
     def mark(self, name: bytes, proof: bytes) -> bytes:
-        """Returns the HMAC that identifies a key in the token as this node's. It ends the key's CKA_ID."""
+        """Returns the HMAC that is stored at the end of a key's CKA_ID, to show that this node stored the key.
+
+        It covers the key's name and `proof`, the key's check value.
+        """
         return hmac.digest(self._opening.mark_key, name + proof, "sha256")[:MARK_BYTES]
 
     # Objects.
@@ -148,7 +154,10 @@ class OpenToken:
         return self._found.get(label, [])
 
     def generations(self, label: str) -> list[int]:
-        """Returns the generations of the masking key with this label among the cached objects, newest first."""
+        """Returns the rotation numbers (generations) of the cached masking keys with this label, newest first.
+
+        Generation 0 is labelled `label`, and generation N `label/N`.
+        """
         found = []
         for each in self._found:
             number = each.removeprefix(f"{label}/") if each.startswith(label) else ""
@@ -157,11 +166,10 @@ class OpenToken:
         return sorted(found, reverse=True)
 
     def marked(self, label: str) -> Iterator[FoundKey]:
-        """Yields the objects with this label whose CKA_ID ends in this node's HMAC.
+        """Yields the objects with this label whose CKA_ID has a valid HMAC, which only this node can compute.
 
-        The caller must still verify that each is the key which its ID describes.
-
-        Yields the cached objects first, and rescans the token only if the caller asks for more.
+        An ID can be copied to another object, so the caller must still test the key against the check value in its ID.
+        Cached objects come first, and the token is rescanned only if the caller keeps iterating.
         """
         cached = list(self._found.get(label, []))
         yield from (key for key in cached if self._is_marked(label.encode(), key))
@@ -191,7 +199,10 @@ class OpenToken:
             self.destroy(*objects)
 
     def look(self) -> None:
-        """Caches the label and ID of each new key. A search by label would read the label of every key."""
+        """Scans the token, and caches the label and CKA_ID of each key that isn't cached yet.
+
+        The cache replaces searches by label, each of which would make the module read the label of every key.
+        """
         handles = set(self.module.find_objects(self.session, ((CKA.TOKEN, True),)))
         for handle in handles - self._handles:
             label, id_ = self.module.attributes(self.session, handle, (CKA.LABEL, CKA.ID))
@@ -226,7 +237,10 @@ class OpenToken:
         return [(types[type_], name) for type_, _, rest in parts if type_ in types and (name := _name(rest))]
 
     def own_keys(self) -> list[int]:
-        """Returns the handles of all keys whose CKA_ID ends in this node's HMAC, even of unusable keys."""
+        """Returns the handles of all keys that this node has stored, even unusable ones.
+
+        They are recognised by the node's HMAC at the end of their CKA_ID.
+        """
         self._forget_all()
         self.look()
         return [
@@ -255,7 +269,10 @@ class OpenToken:
         return self.module.attributes(self.session, object_, wanted) == list(wanted.values())
 
     def unwrap_bypass(self, wrapped: bytes, required: Template, *, under: int, mechanism: Mechanism) -> str:
-        """Tries to unwrap a key with weaker attributes than its template requires. Returns how it worked, or ""."""
+        """Tests whether the token lets a key be unwrapped with less protective attributes than `required`.
+
+        Returns a description of the attempt that succeeded, or "" if the token refused all of them.
+        """
         weak: dict[int, Value] = {CKA.SENSITIVE: False, CKA.EXTRACTABLE: True}
         attempts = {
             "requesting them": changed(required, weak),

@@ -298,7 +298,10 @@ class Checks:
         return self._module.generate_key(self._token.session, _plain(template, *guards))
 
     def _masking_key(self, template: Template) -> int:
-        """Returns a key with all these attributes. If possible it is unwrapped, as a real masking key is."""
+        """Creates a test key with these attributes, to stand in for the cluster's masking (key-wrapping) key.
+
+        It is created by unwrapping, like the real one, or generated if the module refuses that.
+        """
         try:
             return self._unwrapped(template)
         except Pkcs11Error:  # `extractable_unwrap` reports this.
@@ -336,7 +339,10 @@ class Checks:
 
 
 def _plain(template: Template, *guards: int) -> Template:
-    """Returns the template without the protective attributes that not all modules know, except `guards`."""
+    """Returns the template without the protective attributes that some modules don't support (`_GUARDS`).
+
+    Those listed in `guards` are kept, so that a check can test them separately.
+    """
     return tuple((type_, value) for type_, value in template if type_ in guards or type_ not in _GUARDS)
 
 

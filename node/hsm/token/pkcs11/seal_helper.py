@@ -1,4 +1,6 @@
-"""The helper process of a `pkcs11` seal (node/seals/programs.py): encrypts or decrypts one secret in a token.
+"""A helper process that encrypts or decrypts one secret with a key in a PKCS #11 token.
+
+A node runs it if a token protects its secrets at rest, which is called a `pkcs11` seal (node/seals/programs.py).
 
 The ciphertext is nonce 12 ‖ AES-GCM ciphertext ‖ tag 16. Only this process reads the PIN.
 """

@@ -79,7 +79,10 @@ KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
 
 
 class Worker:
-    """Executes calls. Those that don't name a module require an `Open` first."""
+    """Executes the node's requests against a PKCS #11 module, inside a worker process.
+
+    An `Open` request must come first, except for requests that carry the module's path themselves, such as `MakeToken`.
+    """
 
     def __init__(self) -> None:
         self.has_failed = False

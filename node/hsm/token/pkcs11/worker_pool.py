@@ -102,7 +102,10 @@ class WorkerPool:
             task_status.started()
 
     async def run_on_demand(self) -> None:
-        """Runs the pool from the first call or `warm_up` on. If a worker can't open the token, only calls fail."""
+        """Runs the pool, but starts its workers only when the first call is queued or `warm_up` is called.
+
+        Unlike `run`, it doesn't raise if a worker can't open the token. The queued calls get the error instead.
+        """
         await self._is_wanted.wait()
         async with trio.open_nursery() as nursery:
             for _ in range(self._count):
