@@ -65,7 +65,7 @@ class BackupSource:
         key = ask_for_recovery_key(self._options.shares_file, self.newest.file.recovery_key_id)
         with reading(self._options.backup):
             backup, self.used = merge_backups(
-                self._candidates,
+                self._found,
                 lambda file: open_backup(file, key, entropy=self._environment.entropy),
                 are_chosen=bool(self._options.member),
             )

@@ -4,22 +4,22 @@ The records merge as they do between members, so it doesn't matter which member 
 records: if they contradict the choice, the officer must decide.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from keycluster.cluster.environment import ObjectStore, ObjectTooLarge
 from keycluster.cluster.schema.key_stores.records import CLUSTER_ID_PATTERN
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.node.hsm.custody.backup_format import BackupFile, BackupInvalid, OpenBackup, read_backup
 from keycluster.node.hsm.custody.backup_store import generation_of, list_backups, member_directory, name_of
-from keycluster.node.hsm.facts import content_of, has_key, is_deleted, is_suspension, merge, supersedes
+from keycluster.node.hsm.facts import content_of, is_deleted, is_suspension, supersedes
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.officer.restore import RESTORED_FROM
-from keycluster.node.hsm.state.set_aside import describe_key, new_keys
+from keycluster.node.hsm.officer.suspension import describe_lacking
 
 BACKUP_BYTES_MAX: Final = 2 << 30
-KEYS_NAMED_MAX: Final = 5
+NAMED_MAX: Final = 5
 CHOOSE: Final = "choose the members whose backups count with --member, or give one backup's full name"
 
 
@@ -89,60 +89,54 @@ def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
 def merge_backups(
     found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup], *, are_chosen: bool = False
 ) -> tuple[OpenBackup, list[str]]:
-    """Merges the members' backups into one, and returns it with the names of those used. Raises `BackupInvalid`.
+    """Merges the members' newest backups into one, and returns it with the names of those used.
 
-    Backups from before a restore don't count, because the restore may have undone a deletion. A removed member's backup
-    adds only keys, and only if the officer has named the members (`are_chosen`).
+    It leaves out the backups of removed members, unless the officer has named the members (`are_chosen`). It also
+    leaves out those from before an earlier restore, which may have undone a deletion. Raises `BackupInvalid` if it
+    would leave out a key or a revocation that the officer hasn't given up.
     """
-    opened = {each.name: decrypt(each.file) for each in found}
+    opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]
-    if len(opened) == 1:
-        return newest, list(opened)
-    members = (record for each in opened.values() for record in each.records if record.kind is FactKind.MEMBER)
-    removed = {record.name for record in members if content_of(record, MemberFact).is_removed}
-    current = {name: each for name, each in opened.items() if each.file.header.member.name not in removed}
-    if found[0].name not in current or not all(_restores(each) <= _restores(newest) for each in current.values()):
+    members = MemberRecords(
+        record for each in opened.values() for record in each.records if record.kind is FactKind.MEMBER
+    )
+    removals = {each.name: each for each in members.facts.values() if content_of(each, MemberFact).is_removed}
+    trusted = {
+        name: each for name, each in opened.items() if are_chosen or each.file.header.member.name not in removals
+    }
+    if found[0].name not in trusted or not all(_restores(each) <= _restores(newest) for each in trusted.values()):
         raise BackupInvalid(
             f"{found[0].name} is the newest, but its member was removed, or another copy of the cluster has written "
             f"here too; {CHOOSE}"
         )
-    used = {name: each for name, each in current.items() if _restores(each) == _restores(newest)}
+    used = {name: each for name, each in trusted.items() if _restores(each) == _restores(newest)}
     merged = MemberRecords(record for each in used.values() for record in each.records)
-    former = {
-        name: each for name, each in opened.items() if name not in current and _restores(each) == _restores(newest)
-    }
-    if are_chosen:
-        merge(merged.facts, _further_keys(former.values(), merged))
-        used |= former
-    else:
-        _check_suspended(former.values(), merged)
+    for each in found:
+        # Rule H4: the officer has given up a member's data only by a removal that didn't merely suspend it.
+        removal = removals.get(each.file.header.member.name)
+        if each.name not in used and (are_chosen or removal is None or is_suspension(removal)):
+            _check_redundant(each, opened.get(each.name), merged)
     records = [record for record in merged.facts.values() if not is_deleted(record, merged.get)]
     masking_keys = max((each.masking_keys for each in used.values()), key=len)  # They are only ever added.
     return replace(newest, records=records, masking_keys=masking_keys), list(used)
 
 
-def _further_keys(backups: Iterable[OpenBackup], known: MemberRecords) -> list[Fact]:
-    """Returns the records of the undeleted keys that `known` lacks, and of any unknown members that signed them."""
-    theirs = MemberRecords(record for each in backups for record in each.records)
-    keys = new_keys(
-        [each for each in theirs.facts.values() if known.lacks(each) and not is_deleted(each, theirs.get)], known.get
-    )
-    signers = {(FactKind.MEMBER, record.origin.encode()) for record in keys} - known.facts.keys()
-    return [*keys, *(theirs.facts[name] for name in sorted(signers))]
+def _check_redundant(backup: FoundBackup, opened: OpenBackup | None, merged: MemberRecords) -> None:
+    """Raises `BackupInvalid` unless `merged` has every key and update of a backup that the restore would leave out.
 
-
-def _check_suspended(of_removed: Iterable[OpenBackup], known: MemberRecords) -> None:
-    """Raises `BackupInvalid` if a key is only in the backups of members that were removed while they were down."""
-    # Rule H4: nobody has compared such a member with the others, so leaving its backup out may lose a key. But it may
-    # also be compromised, so its keys don't spread unless the officer says so.
-    suspended = {name for (kind, name), each in known.facts.items() if kind is FactKind.MEMBER and is_suspension(each)}
-    backups = {each.file.header.member.name: each for each in of_removed if each.file.header.member.name in suspended}
-    further = MemberRecords(_further_keys(backups.values(), known))
-    if keys := [describe_key(record, further.get) for record in further.facts.values() if has_key(record)]:
+    `opened` is None if the backup is encrypted to an earlier recovery key, so that it can't be compared.
+    """
+    give_up = "To restore without it, name only the other members with --member"
+    if opened is None:
         raise BackupInvalid(
-            f"the suspended members {b', '.join(sorted(backups)).decode()} have backed up keys that the others lack "
-            f"({len(keys):,}, such as {'; '.join(keys[:KEYS_NAMED_MAX])}). To restore those too, name every member "
-            "with --member. To lose them, name only the others"
+            f"{backup.name} may have keys that the other backups lack, but only the shares of the earlier recovery key "
+            f"{backup.file.recovery_key_id} open it, as a separate cluster. {give_up}"
+        )
+    if lacking := describe_lacking(MemberRecords(opened.records), merged):
+        raise BackupInvalid(
+            f"{backup.name} is of a former member, and has keys or updates that the other backups lack "
+            f"({len(lacking):,}, such as {'; '.join(lacking[:NAMED_MAX])}). If that member was suspended and you trust "
+            f"it, name it and the others with --member. {give_up}"
         )
 
 

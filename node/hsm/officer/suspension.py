@@ -45,11 +45,7 @@ async def compare_suspended(
                     return f"{survivor.node} must first run release {FIRST_RELEASES[hsm_features.SUSPENSION.since]}"
                 await link.ask(KeepSuspendedKeys(suspended.node), Done, deadline=trio.current_time() + FETCH_S_MAX)
                 await replica.read(link)
-        texts = (
-            describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(record)
-            for record in filter(replica.lacks, source.facts.values())
-        )
-        listed = list(dict.fromkeys(filter(None, texts)))
+        listed = describe_lacking(source, replica)
         for text in listed[:SET_ASIDE_LISTED_MAX]:
             report(f"{survivor.node} lacks {text}")
         if unlisted := listed[SET_ASIDE_LISTED_MAX:]:
@@ -62,6 +58,15 @@ async def compare_suspended(
     for text in set_aside:
         report(f"{suspended.node} has set aside: {text}")
     return "it has set aside updates that no other member has. Give --force to destroy them" if set_aside else ""
+
+
+def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]:
+    """Describes each key, deletion or other update that `source` has and `replica` lacks, for the officer."""
+    texts = (
+        describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(record)
+        for record in filter(replica.lacks, source.facts.values())
+    )
+    return list(dict.fromkeys(filter(None, texts)))
 
 
 def _lacking_keys(source: MemberRecords, replica: MemberRecords) -> list[Fact]:

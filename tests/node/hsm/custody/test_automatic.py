@@ -19,7 +19,7 @@ from keycluster.node.hsm.custody import automatic
 from keycluster.node.hsm.custody.backup_format import BackupInvalid, read_backup
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup, expired
 from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
-from keycluster.node.hsm.officer.stored_backups import for_last_recovery_key, merge_backups, newest_backups
+from keycluster.node.hsm.officer.stored_backups import merge_backups, newest_backups
 from keycluster.node.hsm.token.interface import Use
 from tests.support.node.hsm.applications import application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
@@ -58,7 +58,7 @@ class BackedUp:
             return await link.ask(request, response)
 
     async def restorable(self, *members):
-        found = for_last_recovery_key(await newest_backups(self.store, members=members))
+        found = await newest_backups(self.store, members=members)
         contents = {id(each.file): each.content for each in found}
         merged, _ = merge_backups(
             found, lambda file: opened_backup(self.hsm, contents[id(file)]), are_chosen=bool(members)
@@ -153,6 +153,8 @@ async def test_session_keys_cause_no_backup(tmp_path):
             before, extra = len(await site.names()), msgpack.encode(Extra(is_session_key=is_session_key))
             key = await user.generate_key(KeyType("p-256"), Usage.SIGN, Attributes("key", b"k", extra))
             assert site.reported() == {not is_session_key}
+            records = opened_backup(cluster.hsm, (await fetch_backup(cluster.hsm.officer)).content).records
+            assert any(record.name == key.name for record in records) is not is_session_key
             await trio.sleep(MINUTE_S)
             await user.delete(key.name)
             await trio.sleep(MINUTE_S)
@@ -177,6 +179,7 @@ async def test_a_lagging_member_with_a_fast_clock_hides_nothing(tmp_path):
         with pytest.raises(BackupInvalid, match="its member was removed"):
             await site.restorable()
         assert await site.restorable("hsm-a", "hsm-b") == {KEY, OTHER}
+        assert await site.restorable("hsm-a", "hsm-c") == {OTHER}
         await rotate(hsm)
         await trio.sleep(MINUTE_S)
         with pytest.raises(BackupInvalid, match="a later recovery key"):
@@ -195,7 +198,9 @@ async def test_a_restored_cluster_writes_only_when_told_and_then_replaces_the_ol
         await trio.sleep(MINUTE_S)
         assert (site.reported(), await site.names()) == ({1}, before)
         assert await site.enable()
-        assert await site.restorable() == {KEY}
+        with pytest.raises(BackupInvalid, match=r"member-hsm-c/.* the deletion of key"):  # The restore never knew it.
+            await site.restorable()
+        assert await site.restorable("new.example") == {KEY}
         await site.store.create(first.name.replace("/0000", "/0001"), first.content)
         with pytest.raises(BackupInvalid, match="under another name"):
             await site.restorable()
@@ -282,6 +287,7 @@ async def test_a_restore_asks_about_the_keys_that_only_suspended_members_have_ba
         hsm, later = site.hsm, b"l" * 16
         await hsm.stop(2)
         await site.ask(MakeKey(OTHER))
+        await site.ask(DeleteKey(KEY), Spread)
         await trio.sleep(MINUTE_S)
         for place in (0, 1):
             await hsm.stop(place)
@@ -292,10 +298,16 @@ async def test_a_restore_asks_about_the_keys_that_only_suspended_members_have_ba
         await hsm.until_all_serve()
         await site.ask(MakeKey(later), place=2)
         await trio.sleep(MINUTE_S)
-        with pytest.raises(BackupInvalid, match=f"hsm-a, hsm-b have backed up .* key {OTHER.hex()}"):
+        with pytest.raises(BackupInvalid, match=f"is of a former member, .* key {OTHER.hex()}"):
             await site.restorable()
         assert await site.restorable("hsm-c", "hsm-d") == {KEY, later}
-        assert await site.restorable("hsm-a", "hsm-c") == {KEY, OTHER, later}
+        assert await site.restorable("hsm-a", "hsm-c") == {OTHER, later}
+        await rotate(hsm)
+        await trio.sleep(MINUTE_S)
+        for members in ((), ("hsm-a", "hsm-c")):
+            with pytest.raises(BackupInvalid, match="shares of the earlier recovery key"):
+                await site.restorable(*members)
+        assert await site.restorable("hsm-c", "hsm-d") == {KEY, later}
 
 
 @pytest.mark.virtual_time
