@@ -174,8 +174,9 @@ class ChangePassword(HsmRequest, frozen=True, gc=False):
 class Spread(HsmMessage, frozen=True, gc=False):
     """The response to an update that every member must receive. It lists those that haven't acknowledged it.
 
-    A user's revocation or deletion gets `TOO_FEW_COPIES` instead, until it is durable. The officer always gets this
-    response, because it can carry the update to the missing members itself.
+    If a user's revocation or deletion isn't durable yet (normally, on disk in two AZs), the user gets the error
+    `TOO_FEW_COPIES` instead. The cluster's administrator (the officer) always gets this response, because its client
+    can forward the update to the missing members.
     """
 
     missing: tuple[NodeId, ...] = ()

@@ -1,7 +1,8 @@
 """CKA_ALLOWED_MECHANISMS: the PKCS #11 mechanisms of application keys, and the operations that each stands for.
 
-The library hashes and pads, so a member sees only the operation. For a mechanism that hashes, it checks that the input
-is a digest of that hash function. It can't tell CKM_AES_CBC from CKM_AES_CBC_PAD, which can emulate each other.
+The client's PKCS #11 library hashes and pads the input, so an HSM node sees only the raw operation, not the mechanism.
+For a mechanism that hashes, the node checks that the input is a digest of that hash function. It can't tell CKM_AES_CBC
+from CKM_AES_CBC_PAD, which can emulate each other.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,9 @@
-"""The requests that concern crypto users and their objects (docs/internals/formats.md, "HSM link"). Link version 2.
+"""The requests that concern crypto users and their objects (docs/internals/formats.md, "HSM link").
 
 An application connects with a certificate that names one crypto user. The certificate alone lets it list that user's
 objects, except private data objects. Everything else also needs the user's password.
+
+These requests need at least version 2 of the HSM link protocol.
 """
 
 from enum import StrEnum
@@ -62,7 +64,10 @@ _MEMBER: Final = (HsmRole.MEMBER,)
 
 
 class ContentType(StrEnum):
-    """The kind of a stored object that isn't a private or secret key. Link version 2 has only certificates."""
+    """The kind of a stored object that isn't a private or secret key: a certificate, a public key or data.
+
+    Version 2 of the HSM link protocol supports only certificates.
+    """
 
     CERTIFICATE = "certificate"
     PUBLIC_KEY = "public-key"
@@ -70,7 +75,10 @@ class ContentType(StrEnum):
 
 
 class UserOption(StrEnum):
-    """A default that the officer can relax for the keys that one crypto user creates from then on."""
+    """A per-user setting with which the officer allows mechanisms that are off by default, such as AES-CBC.
+
+    It applies to the keys that the crypto user creates after it is turned on.
+    """
 
     RSA_PKCS1_DECRYPT = "rsa-pkcs1-decrypt"
     """RSA keys that decrypt also do so with PKCS #1 v1.5 padding, for as long as the option is on."""
@@ -120,14 +128,20 @@ class ObjectInfo(HsmMessage, frozen=True, gc=False):
 
 
 class Attempt(HsmMessage, frozen=True, gc=False):
-    """One attempt to create an object. The object's name is derived from it and from the owner."""
+    """Identifies one attempt to create an object, by the client's random nonce and the member that it was sent to.
+
+    The object's unique name is derived from these and its owner, so a retry can find the object that an attempt left.
+    """
 
     nonce: KeyName
     member: NodeId
 
 
 class Creation(HsmMessage, frozen=True, gc=False):
-    """Makes the creation of an object safe to retry at another member."""
+    """The part of a request to create an object that makes it safe to retry at another member.
+
+    It lists the earlier attempts that got no response, so that the member can delete any duplicates that they left.
+    """
 
     nonce: KeyName
     """A random value from which the object's name is derived. It is new for each attempt."""
@@ -151,7 +165,10 @@ class LogInCryptoUser(HsmRequest, frozen=True, gc=False):
 
 
 class ListObjects(HsmRequest, frozen=True, gc=False):
-    """Lists the user's objects by name, then those shared with it, oldest share first. The officer sees all."""
+    """Lists a page of the crypto user's own objects, sorted by name, and then those that other users share with it.
+
+    Shared objects are in the order in which they were shared. The officer gets the objects of all users.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
 
@@ -215,7 +232,10 @@ class StoreCertificate(HsmRequest, frozen=True, gc=False):
 
 
 class StoreObject(HsmRequest, frozen=True, gc=False):
-    """Stores a certificate, a public key (SubjectPublicKeyInfo, DER) or data. Returns an `ObjectInfo`. Version 3."""
+    """Stores a certificate, a public key (SubjectPublicKeyInfo, DER) or data. The response is an `ObjectInfo`.
+
+    The request needs version 3 of the HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 
@@ -229,7 +249,10 @@ class StoreObject(HsmRequest, frozen=True, gc=False):
 
 
 class CopyKey(HsmRequest, frozen=True, gc=False):
-    """Copies a key that the user owns, with the same or tighter restrictions. Returns an `ObjectInfo`. Version 3."""
+    """Copies a key that the user owns, with the same or tighter restrictions. The response is an `ObjectInfo`.
+
+    The request needs version 3 of the HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 
@@ -251,9 +274,10 @@ class SetAttributes(HsmRequest, frozen=True, gc=False):
 
 
 class ShareKey(HsmRequest, frozen=True, gc=False):
-    """Lets another user use a key and read its certificates, or revokes that. The response is a `Spread`.
+    """Lets another crypto user use a key and read its certificates, or revokes that access.
 
-    A recipient may revoke its own share.
+    The key's owner may do both, and the other user may give up its own access. The response (`Spread`) lists the
+    members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
@@ -286,9 +310,10 @@ class UseKey(HsmRequest, frozen=True, gc=False):
 
 
 class EnableApplications(HsmRequest, frozen=True, gc=False):
-    """Makes this member send the masking keys for application keys to the members that lack them. Returns a `Spread`.
+    """Enables application keys, by having this member send their masking (key-wrapping) keys to all that lack them.
 
-    If no member has them, the one whose name sorts first generates them.
+    If no member has those masking keys yet, one member generates them: of those with the most masking keys, the one
+    whose name sorts first. The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -320,7 +345,11 @@ class DeleteCryptoUser(HsmRequest, frozen=True, gc=False):
 
 
 class SetUserOption(HsmRequest, frozen=True, gc=False):
-    """Turns an option of a crypto user on or off. The response is a `Spread`. Version 3."""
+    """Allows or forbids an optional mechanism (`UserOption`) for one crypto user.
+
+    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 3 of the
+    HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -367,13 +396,19 @@ class MaskingState(HsmMessage, frozen=True, gc=False):
 
 
 class OfferMaskingKeys(HsmRequest, frozen=True, gc=False):
-    """Makes the member's token generate a transport key pair. The response is a `Content` with the public key."""
+    """Asks a member for a temporary public key, to which the caller will wrap the cluster's masking keys.
+
+    The member's token generates that transport key pair. The response is a `Content` with the public key.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
 
 class TakeMaskingKeys(HsmRequest, frozen=True, gc=False):
-    """Delivers the masking keys, wrapped to the member's transport key. The response is a `Done`."""
+    """Delivers the cluster's masking keys, which wrap all other keys, to a member. The response is empty (`Done`).
+
+    They are encrypted to the temporary public key that the member returned for `OfferMaskingKeys`.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 

@@ -24,9 +24,10 @@ RESTRICTIONS: Final[dict[int, bool]] = {
 
 
 class Extra(Struct, frozen=True, omit_defaults=True):
-    """The content of `Attributes.extra`, in MessagePack.
+    """An object's further PKCS #11 attributes, besides its label and id. `Attributes.extra` has them in MessagePack.
 
-    Add no field: a value that only an older library can decode would get past the members' checks.
+    Don't add a field. Members that can't decode a value enforce none of its restrictions, whereas an older PKCS #11
+    library would ignore the new field and use the rest.
     """
 
     attributes: Chosen = {}
@@ -51,7 +52,7 @@ def read_extra(attributes: Attributes) -> Extra:
 
 
 def restrictions(chosen: Chosen | None) -> set[int]:
-    """Returns the flags that have their restrictive value."""
+    """Returns those of an object's PKCS #11 flags that are set to restrict it, such as CKA_DESTROYABLE if false."""
     return {flag for flag, value in RESTRICTIONS.items() if chosen and chosen.get(flag) is value}
 
 

@@ -1,4 +1,7 @@
-"""The requests and records for HSM backups and quorum approval (formats.md, "HSM link"). Link version 2."""
+"""The requests and records for HSM backups, and for M-of-N approval of commands (formats.md, "HSM link").
+
+They need at least version 2 of the HSM link protocol.
+"""
 
 from typing import Annotated, ClassVar, Final
 
@@ -46,7 +49,10 @@ class SetRecoveryKey(HsmRequest, frozen=True, gc=False):
 
 
 class BeginBackup(HsmRequest, frozen=True, gc=False):
-    """Takes a snapshot of the member's records, and wraps the masking keys. The response is a `BackupBegun`."""
+    """Starts a backup: the member snapshots its records, and wraps its masking keys to the cluster's recovery key.
+
+    The response is a `BackupBegun`. The client then fetches the file with `ReadBackup`.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -72,7 +78,10 @@ class BackupPart(HsmMessage, frozen=True, gc=False):
 
 
 class ConfirmBackup(HsmRequest, frozen=True, gc=False):
-    """Reports that a backup from this member is verified and on disk. The response is a `Done`. Link version 4."""
+    """Tells a member that its backup is verified and on disk, so that the keys in it count as backed up.
+
+    The response is empty (`Done`). The request needs version 4 of the HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -80,7 +89,11 @@ class ConfirmBackup(HsmRequest, frozen=True, gc=False):
 
 
 class SetBackupStore(HsmRequest, frozen=True, gc=False):
-    """Turns automatic backups on or off. The response is a `Spread`. Link version 4."""
+    """Sets the directory or bucket for automatic backups and their retention, or turns them off.
+
+    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 4 of the
+    HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -90,7 +103,10 @@ class SetBackupStore(HsmRequest, frozen=True, gc=False):
 
 
 class BackupState(HsmMessage, frozen=True, gc=False):
-    """One member's report on whether its keys are backed up, and whether automatic backups work. Link version 4."""
+    """One member's report on whether its keys are backed up, and whether automatic backups work.
+
+    Members send it from version 4 of the HSM link protocol on.
+    """
 
     keys_without_backup: int
     exposed_keys: int
@@ -112,7 +128,11 @@ class BackupState(HsmMessage, frozen=True, gc=False):
 
 
 class SetQuorum(HsmRequest, frozen=True, gc=False):
-    """Replaces the quorum. Both the current and the new one must approve. The response is a `Spread`."""
+    """Replaces the quorum setting, which says which M of N officers must approve administrative commands.
+
+    This request needs approval under both the current setting and the new one. The response (`Spread`) lists the
+    members that haven't acknowledged the update.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -149,9 +169,9 @@ class Challenges(HsmMessage, frozen=True, gc=False):
 
 
 class SubmitApprovals(HsmRequest, frozen=True, gc=False):
-    """Submits the officers' signatures, which let this client send the request that `nonce` stands for, once.
+    """Submits the officers' signatures that approve one request, which this client may then send once.
 
-    The response is a `Done`.
+    `nonce` identifies the challenge that the member issued for that request. The response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER

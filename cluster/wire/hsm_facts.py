@@ -113,7 +113,10 @@ class MemberFact(Struct, frozen=True, array_like=True):
 
 
 class SuspensionFact(MemberFact, frozen=True, array_like=True):
-    """A removal after which the member serves nothing, but keeps its keys. Before link version 4 it destroys them."""
+    """A membership record that can suspend a member: it is removed and serves nothing, but keeps its keys.
+
+    A member whose HSM link protocol is older than version 4 reads this as a plain removal, and destroys its keys.
+    """
 
     is_suspended: bool = False
 
@@ -166,7 +169,7 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
 
     @property
     def link_version(self) -> int:
-        """The first link version whose clients can list the object."""
+        """The oldest version of the HSM link protocol in which a client can decode this object, and so can list it."""
         return self.key_type.link_version if self.key_type else 2 if self.is_certificate else 3
 
     def __repr__(self) -> str:
@@ -180,7 +183,10 @@ class UserOptionFact(Struct, frozen=True, array_like=True):
 
 
 class SharedCertificate(Struct, frozen=True, array_like=True):
-    """A certificate that comes with a shared key under a label of its own. Link version 3."""
+    """A certificate of a key that is shared with another user, and the label under which that user sees it.
+
+    It is recorded if that label differs from the key's, from version 3 of the HSM link protocol on.
+    """
 
     name: bytes
     since: int
@@ -188,9 +194,10 @@ class SharedCertificate(Struct, frozen=True, array_like=True):
 
 
 class SharedNames(Struct, frozen=True, array_like=True):
-    """The labels and the id under which one user sees a shared key. A share can lose these, but gains no others.
+    """The PKCS #11 labels and id under which a crypto user sees a key that another user has shared with it.
 
-    Link version 3.
+    The key can later lose one of them to a conflicting object, but never gains another. They are recorded from version
+    3 of the HSM link protocol on.
     """
 
     since: int
@@ -223,7 +230,10 @@ class RevocationFact(Struct, frozen=True, array_like=True):
 
 
 class RestrictionFact(Struct, frozen=True, array_like=True):
-    """The content of a record that takes a permission away, so that no concurrent update can bring it back."""
+    """A record that takes away a permission which another record gives, such as access to a shared key.
+
+    It is stored separately, so that a concurrent update of the other record can't bring the permission back.
+    """
 
     kind: FactKind
     name: bytes

@@ -154,7 +154,11 @@ class DeleteUser(HsmRequest, frozen=True, gc=False):
 
 
 class RecordCertificate(HsmRequest, frozen=True, gc=False):
-    """Records a KMIP client certificate that the officer has issued. The response is a `Spread`. Link version 2."""
+    """Stores a KMIP client certificate that the officer has issued in the cluster's replicated records.
+
+    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 2 of the
+    HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -163,7 +167,11 @@ class RecordCertificate(HsmRequest, frozen=True, gc=False):
 
 
 class RevokeCertificate(HsmRequest, frozen=True, gc=False):
-    """Revokes one KMIP client certificate permanently. The response is a `Spread`. Link version 2."""
+    """Permanently revokes the KMIP client certificate with this serial number.
+
+    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 2 of the
+    HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -182,7 +190,10 @@ class ChangeMember(HsmRequest, frozen=True, gc=False):
 
 
 class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
-    """Wraps the masking key to the transport key in a new member's record. The response is a `Content`."""
+    """Exports the cluster's masking key, which wraps other keys, for the joining member `node`.
+
+    The response is a `Content` with that key, encrypted to the temporary public key in `node`'s membership record.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -190,9 +201,10 @@ class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
 
 
 class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
-    """Reads a page of a member's records of users, credentials, shares, revocations and deletions.
+    """Reads a page of a member's records of users, credentials, key sharing, revocations and deletions.
 
-    The officer passes them on with `RelayAccessRecords`. The response is a `Facts`. Link version 3.
+    In a partition, the officer forwards them to the other side with `RelayAccessRecords`. The response is a `Facts`.
+    The request needs version 3 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -201,10 +213,11 @@ class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
 
 
 class RelayAccessRecords(HsmRequest, frozen=True, gc=False):
-    """Delivers records of users, credentials, shares, revocations and deletions from a member that is cut off.
+    """Delivers access-control records that the officer has read from a member which the receiver can't reach.
 
-    Each must be signed by a current member, which has checked any approval. So the request needs none, and gives the
-    officer no new power. The response is a `Taken`. Link version 3.
+    They cover users, credentials, key sharing, revocations and deletions. Each must be signed by a current member,
+    which has already checked any M-of-N approval. So this request needs no approval, and gives the officer no new
+    power. The response is a `Taken`. The request needs version 3 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -261,9 +274,10 @@ class LogPart(HsmMessage, frozen=True, gc=False):
 
 
 class Introduce(HsmRequest, frozen=True, gc=False):
-    """Sends the caller's membership record, signed by the officer, to a member that may have missed it. Link version 2.
+    """Sends the caller's membership record, signed by the officer, to a member that may have missed it.
 
-    The signature authorises the request, so the caller needs no role. The response is a `Done`.
+    The signature authorises the request, so the caller needs no role. The response is a `Done`. The request needs
+    version 2 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = ()
@@ -316,11 +330,10 @@ class Taken(HsmMessage, frozen=True, gc=False):
 
 
 class ConfirmCopies(HsmRequest, frozen=True, gc=False):
-    """Asks a member to confirm that it has these records or later ones, before the removed caller erases its keys.
+    """Sent by a removed member before it erases its keys, to check that the receiver has copies of its records.
 
-    Link version 4.
-
-    The records have no content. The response is a `Done`, or the refusal `TOO_FEW_COPIES`.
+    The records are listed without their content. The response is `Done` if the receiver has each in the same or a later
+    version, and otherwise the error `TOO_FEW_COPIES`. The request needs version 4 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
@@ -329,7 +342,10 @@ class ConfirmCopies(HsmRequest, frozen=True, gc=False):
 
 
 class ShareEncryptions(HsmRequest, frozen=True, gc=False):
-    """Requests half of a member's remaining encryption budget for each of the given keys."""
+    """Asks a member to hand over half of the encryptions that it may still perform with each of these keys.
+
+    AES-GCM limits the number of encryptions per key, and the members divide that budget among themselves.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
@@ -357,7 +373,11 @@ class LoggedIn(HsmMessage, frozen=True, gc=False):
 
 
 class ReadMembers(HsmRequest, frozen=True, gc=False):
-    """Reads the officer's records of all current members, and of the removed ones among `known`. Link version 2."""
+    """Lets a client discover the cluster's members, by reading their officer-signed membership records.
+
+    The response covers all current members, and those of the client's `known` members that were removed. The request
+    needs version 2 of the HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.APPLICATION, HsmRole.CRYPTO_USER)
 
@@ -373,7 +393,10 @@ class Members(HsmMessage, frozen=True, gc=False):
 
 
 class ReadHealth(HsmRequest, frozen=True, gc=False):
-    """Reads the part of a member's status that its monitoring port also shows. Link version 3."""
+    """Reads the part of a member's status that its monitoring port also shows.
+
+    The request needs version 3 of the HSM link protocol.
+    """
 
 
 class Health(HsmMessage, frozen=True, gc=False):

@@ -1,4 +1,7 @@
-"""The requests and records with which the officer replaces the tenant's CA and the masking keys. Link version 3."""
+"""The requests and records of a rotation, which replaces the tenant's CA and the masking (key-wrapping) keys.
+
+They need at least version 3 of the HSM link protocol.
+"""
 
 from typing import Annotated, ClassVar, Final
 
@@ -51,7 +54,7 @@ class Rotation(HsmMessage, frozen=True, gc=False):
 class RotationAttempt(HsmMessage, frozen=True, gc=False):
     """A member's notice that it is about to switch to a new CA, as stored in a `ROTATION_ATTEMPT` record.
 
-    The record's version 2 says that the attempt can no longer take effect.
+    The record is written again, with version number 2, once that switch can no longer happen.
     """
 
     generation: int
@@ -79,9 +82,10 @@ class BeginRotation(HsmRequest, frozen=True, gc=False):
 
 
 class ContinueRotation(HsmRequest, frozen=True, gc=False):
-    """Gives the member its certificate, and has it generate or pass on the new masking keys. Idempotent.
+    """The second step of a CA rotation: installs the member's new certificate, and distributes new masking keys.
 
-    Once all members that took part have those, they wrap new keys. The response is a `Done`.
+    The member generates the masking keys, or sends them to its peers. Once every member that took part in the rotation
+    has them, they are used to wrap newly created keys. The request is idempotent, and its response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
@@ -93,7 +97,11 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
 
 
 class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
-    """Keeps or destroys the keys that the member set aside because it missed a rotation. The response is a `Done`."""
+    """Tells a member that missed a CA rotation to keep or destroy the keys that only it has.
+
+    It has quarantined (set aside) those keys, because an attacker with the old CA may have created them. The response
+    is empty (`Done`).
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
 
@@ -101,7 +109,10 @@ class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
 
 
 class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
-    """Has the member fetch the keys that it lacks from a suspended one. The response is a `Done`. Link version 4."""
+    """Tells a member to copy the keys that it lacks from `node`, which was removed but still has its keys.
+
+    The response is empty (`Done`). The request needs version 4 of the HSM link protocol.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
 

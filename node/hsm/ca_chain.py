@@ -63,9 +63,9 @@ class CaChain:
 
     @cached_property
     def ids(self) -> tuple[bytes, ...]:
-        """The ids of all the tenant's CAs, by which members tell each other theirs.
+        """The ids of all CAs that the tenant has had, oldest first. Members send one to say which CA they use.
 
-        The first is empty, as in link version 2.
+        The first CA's id is empty, because members with version 2 of the HSM link protocol send no id.
         """
         return b"", *map(ca_id, self.cas[1:])
 
@@ -97,7 +97,7 @@ class CaChain:
     def check_generation(self, record: Fact) -> None:
         """Raises `RecordRefused` if a record claims to belong to a CA rotation that hasn't happened yet.
 
-        Such a record could otherwise survive that rotation.
+        Otherwise an attacker with today's CA could plant a record that would count as new after that rotation.
         """
         claimed = {FactKind.KEY: masking_generation(record), FactKind.MASKING_GENERATION: record.version}
         if record.kind is FactKind.ROTATION_ATTEMPT:
@@ -110,15 +110,21 @@ class CaChain:
         return next((n for n in reversed(range(len(self.cas))) if _is_issued_by(certificate, self.cas[n])), None)
 
     def links(self, generation: int) -> tuple[bytes, ...]:
-        """Returns the certificates that lead from this generation's CA to the first one, in the order of TLS."""
+        """Returns the cross-certificates that chain CA number `generation` back to the tenant's first CA, number 0.
+
+        The newest comes first, as in a TLS certificate chain.
+        """
         return tuple(rotation.link for rotation in reversed(self.rotations[:generation]))
 
     def renew_by_s(self, generation: int) -> int:
-        """Returns the time at which recorded certificates from a retired CA expire. A later rotation can shorten it."""
+        """Returns the deadline for replacing client certificates from retired CA number `generation`, in Unix seconds.
+
+        Each rotation since that CA has set a deadline, and the earliest applies.
+        """
         return min(rotation.renew_by_s for rotation in self.rotations[generation:])
 
     def has_confirmed(self, certificate: bytes) -> bool:
-        """Whether the officer confirmed this client certificate in the last rotation."""
+        """Whether this client certificate is among those that the officer allowed to outlast the latest CA rotation."""
         return certificate_digest(certificate) in self._confirmed
 
     @cached_property
@@ -130,7 +136,7 @@ class CaChain:
         return all(node in rotation.present for rotation in self.rotations[since:])
 
     def after(self, known_id: bytes) -> tuple[Fact, ...]:
-        """Returns the rotations that a member with this CA lacks."""
+        """Returns the records of the CA rotations that followed the CA with this id, or none if the id is unknown."""
         return self.records[self.ids.index(known_id) :] if known_id in self.ids else ()
 
     def successor(self, anchor_id: bytes) -> NextCa | None:

@@ -40,14 +40,20 @@ class EncryptionBudget:
         self._turn = trio.Lock()
 
     def take_nowait(self, material: bytes) -> bool:
-        """Consumes one reserved encryption. Returns False if none is left, and `set_aside` must be called first."""
+        """Counts one encryption against the block of encryptions that this node has reserved on disk for a key.
+
+        Returns False if the block is used up. The caller must then reserve another with `set_aside`.
+        """
         if self._set_aside[material] <= 0:
             return False
         self._set_aside[material] -= 1
         return True
 
     async def set_aside(self, fact: Fact) -> None:
-        """Reserves another block of a key's encryptions. Raises `HsmRefusal` if the budget is exhausted."""
+        """Reserves a block of this node's remaining AES-GCM encryptions for a key, by deducting it on disk.
+
+        If few remain, it first asks the other members for some of theirs. Raises `HsmRefusal` if none are left.
+        """
         material = material_name(fact)
         async with self._turn:
             if self._set_aside[material] > 0:

@@ -233,7 +233,10 @@ def has_key(fact: Fact) -> bool:
 
 
 def without_key(fact: Fact) -> Fact:
-    """Returns a record as the officer may read it. Without its wrapped key, it is no longer signed."""
+    """Returns the record with any wrapped key or secret data removed, so that it can be shown to the officer.
+
+    A record that is redacted also loses its signature, which would no longer match.
+    """
     if not has_key(fact) or not fact.signature:
         return fact
     content = b""
@@ -249,19 +252,25 @@ def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
 
 
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
-    """Returns the record name under which `keeper` signs and stores a key whose creator has left the cluster."""
+    """Returns a new name for a key's record, so that the member `keeper` can sign the record in its creator's place.
+
+    The name of a key's record includes its signer, and this key's creator has left the cluster.
+    """
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
     return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))
 
 
 def masking_generation(fact: Fact) -> int:
-    """Returns the generation of the masking key that wraps the key of a `KEY` record."""
+    """Returns which masking (key-wrapping) key encrypts the key in this record: 0 for the cluster's original one.
+
+    The number is n for the masking key that the cluster's nth rotation introduced.
+    """
     found = _GENERATION.search(fact.name, KEY_NAME_BYTES)
     return int(found[1]) if found else 0
 
 
 def material_name(fact: Fact) -> bytes:
-    """Returns the 16-byte name under which every token stores the key of a `KEY` record."""
+    """Returns the 16-byte identifier under which each member's token (key storage) holds this record's key material."""
     return material_name_of(fact.name)
 
 

@@ -1,8 +1,9 @@
-"""Gives the keys of custom key stores new material after a rotation, because earlier backups open the old one.
+"""Gives custom key stores' keys new material after `hsm rotate`, because earlier backups reveal the old material.
 
-The material is generated just before a backup, and is *held*: it doesn't encrypt until a record releases it. That needs
-a backup that has it, or the cluster's loss would lose data under a key that was backed up. It also needs every member
-to have it, because a member without it would call valid ciphertexts invalid. A release is never undone.
+New material is generated just before a backup. At first it is *held*, which means that it isn't used to encrypt. A
+replicated record *releases* it, permanently, once two conditions hold. A backup must contain it, or losing the cluster
+would lose data under a key that seemed backed up. And every member must have it, or a member would reject valid
+ciphertexts.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -33,7 +34,10 @@ BATCH: Final = 32
 
 
 def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fact]:
-    """Returns a key's materials, except new ones that still wait to reach a backup and all members."""
+    """Returns the versions of a key's material, except new ones that aren't yet cleared for encryption.
+
+    Material that was generated after a rotation is cleared (released) once a backup and all members have it.
+    """
     return {
         name: record
         for name, record in materials.items()
@@ -61,7 +65,10 @@ class FreshMaterial:
         return self._exposed
 
     async def generate(self, *, seconds_max: float) -> None:
-        """Generates new material for the keys that have none since the last rotation, as time and capacity allow."""
+        """Generates new material for the keys whose material all predates the last rotation of the masking keys.
+
+        It stops after `seconds_max`, or when the token or the disk is full. The material encrypts only after `release`.
+        """
         state, until = self._state, trio.current_time() + seconds_max
         # An older member would encrypt with held material.
         if any(reported_version(state, node) < hsm_features.HELD_MATERIAL.since for node in state.others()):
@@ -76,9 +83,9 @@ class FreshMaterial:
                     await self._others.tell(list(self._fresh(key).values()))
 
     async def release(self, uncovered: Callable[[], Container[RecordId]], *, seconds_max: float) -> None:
-        """Lets those new materials encrypt that a backup and all members have.
+        """Clears newly generated key material for encryption, if it is in a backup and all members have stored it.
 
-        Raises `HsmRefusal` if the disk is full.
+        `uncovered` returns the records that no backup has. Raises `HsmRefusal` if the disk is full.
         """
         state, others, until = self._state, self._others, trio.current_time() + seconds_max
         if state.others().keys() - others.reached:

@@ -82,7 +82,10 @@ class TenantKeys:
         return KeyMade(azs)
 
     async def _spread(self, key: bytes) -> tuple[str, ...]:
-        """Sends each of the key's materials to all members. Returns the AZs of the material that the most AZs have."""
+        """Replicates a key to all members, and returns the AZs that are known to have it on disk.
+
+        If the key has several versions of its material, all are sent, and the result is for the most widely stored one.
+        """
         found: tuple[str, ...] = ()
         for material, fact in list(self._sharing.keys.get(key, {}).items()):
             members = self._sharing.others()
@@ -160,11 +163,11 @@ class TenantKeys:
         return Use(next(iter(facts)), False, request.content, request.aad)
 
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
-        """Returns a key's materials that may encrypt: those wrapped under its newest generation of masking keys.
+        """Returns the versions of a key's material that may encrypt: those wrapped under the latest masking key.
 
-        Backups from before a rotation open the others, so those only decrypt.
-
-        The key for KMIP objects needs the current generation, because each of those objects is a new key.
+        Older versions only decrypt, because a backup from before the masking keys were rotated reveals them. An
+        ordinary key uses the latest that it has. The internal key that encrypts KMIP objects must have material under
+        the current masking key, because it protects newly created keys. Raises `HsmRefusal` if no version qualifies.
         """
         if key == KMIP_KEY:
             self._sharing.check_may_create_keys()

@@ -232,11 +232,11 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.INVALID, f"the cluster has had {MEMBERS_EVER_MAX:,} members and can admit no more")
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
-        """Wraps the masking key for the joining member `node`.
+        """Exports the cluster's masking (key-wrapping) key, encrypted for the joining member `node`.
 
-        If this member hasn't synchronised with a peer since startup, it refuses, unless `node` is its only peer (an
-        interrupted join). Otherwise it could synchronise with the new member alone, and then serve without the older
-        members' records.
+        Raises `HsmRefusal` if this member hasn't synchronised with a peer since startup. Without that check, it could
+        synchronise with the new member alone, and then serve without the older members' records. The check is skipped
+        if `node` is its only peer, as after an interrupted join.
         """
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())

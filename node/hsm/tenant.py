@@ -81,7 +81,10 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
 
 
 class ProposedRotation(Struct, frozen=True, array_like=True):
-    """A rotation that was about to be sent to a member. It is saved first, because that member may accept it."""
+    """A CA rotation that the officer has prepared, with the new CA's private key, and whose outcome is unknown.
+
+    It is saved before it is sent, so that the key isn't lost if a member accepts it and the command is interrupted.
+    """
 
     record: Fact
     private_key: bytes
@@ -118,7 +121,7 @@ class Tenant:
         return CaChain(first, self.rotations)
 
     def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
-        """Returns the tenant with the CA of a `ROTATION` record."""
+        """Returns a copy that uses the new CA in a rotation's `record`, and keeps the old CA's key as retired."""
         authority = Authority(AuthorityName.PEER, content_of(record, Rotation).ca, private_key)
         retired_keys = (*self.retired_keys, self.authority.private_key)
         return Tenant(self.cluster_id, authority, (*self.rotations, record), None, True, retired_keys)
@@ -238,7 +241,10 @@ def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
 
 
 def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
-    """Copies `officer.sealed` before a restore drops an interrupted rotation's CA. Returns the copy's path."""
+    """Copies `officer.sealed`, the file with the CAs' encrypted private keys, and returns the copy's path.
+
+    A restore calls this before it discards the new CA of an interrupted rotation from that file.
+    """
     path = folder / f"{OFFICER_NAME}.before-restore"
     disk.replace(path, disk.read(folder / OFFICER_NAME) or b"")
     return path

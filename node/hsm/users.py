@@ -138,10 +138,10 @@ class PasswordLogins(ABC, Generic[U]):
         return turn
 
     async def _authenticate(self, request: LogIn) -> U:
-        """Verifies a password, under `_login_turn`. Raises `HsmRefusal`.
+        """Verifies a password, and returns the user. The caller must hold the user's login lock. Raises `HsmRefusal`.
 
-        It is shielded. Otherwise a client could tell a wrong guess by its delay, and disconnect before that is counted.
-        If another member's update arrives during the hashing, the password is verified again, against the new record.
+        It is shielded from cancellation, so that a client can't recognise a wrong guess by its delay and disconnect
+        before it is counted. If another member updates the user during the hashing, the password is verified again.
         """
         with trio.CancelScope(shield=True):
             while True:
@@ -210,7 +210,8 @@ class PasswordLogins(ABC, Generic[U]):
     async def _authorise_change(self, client: ClientSession) -> None:
         """Raises `HsmRefusal` unless the client may change its user's current password.
 
-        The check holds for the password that this member has when the call returns.
+        The result is valid only for the password that is stored when this returns, so read the user's record without
+        awaiting anything in between.
         """
         self.check(client)
 
@@ -235,14 +236,14 @@ class PasswordLogins(ABC, Generic[U]):
         return sorted(name for name in known if self.find(name) is not None)
 
     def _version_time_s(self, _user: U) -> int:
-        """Returns the time by which an update that results in this user is ordered against concurrent ones."""
+        """Returns the timestamp for an update of a user's record, in seconds. Of concurrent updates, the later wins."""
         return self._clock.wall() // SECOND
 
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
         """Returns the user's next password version (epoch), which revokes its sessions.
 
-        It follows the time: with a counter, a member that missed a reset would reuse that reset's epoch, and the
-        sessions would survive.
+        The value is based on the clock. With a plain counter, a member that missed one password reset would use the
+        same number for the next, and sessions opened between the two would survive.
         """
         return max(base.epoch + 1, self._clock.wall())
 
@@ -260,7 +261,10 @@ class PasswordLogins(ABC, Generic[U]):
         return await self._change(base, user, leap=max(OFFICER_LEAP, by_time), along_with=records)
 
     async def _change(self, base: UserSnapshot[U], user: U, *, leap: int, along_with: Sequence[Fact] = ()) -> Spread:
-        """Writes version `base.version + leap` (compare-and-swap). Raises `HsmRefusal` if `base` is out of date."""
+        """Stores and replicates a user's new record, if the stored one still equals `base` (compare-and-swap).
+
+        The record's version rises by `leap`. Raises `HsmRefusal` if the record has changed since `base` was read.
+        """
         if self._snapshot(base.name) != base:
             raise HsmRefusal(HsmCode.NOT_READY, f"another member has just updated the user {base.name!r}: try again")
         content = msgspec.msgpack.encode(user)

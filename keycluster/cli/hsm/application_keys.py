@@ -251,7 +251,11 @@ def _find(listing: Objects, wanted: str, *, or_certificate: bool = False) -> Obj
 
 
 def _require_complete(listing: Objects, sought: str) -> None:
-    """Raises CommandFailed if the list of objects is incomplete, so that the one sought may exist (rule H5)."""
+    """Raises CommandFailed if the HSM marked its list of objects as incomplete.
+
+    Call it when `sought` isn't in the list, because the object may then still exist at another member (design.md, rule
+    H5).
+    """
     if not listing.is_complete:
         raise CommandFailed(f"{sought} wasn't found, but {INCOMPLETE_TEXT}", code=HsmCode.NOT_READY)
 
@@ -322,7 +326,7 @@ def key_details(options: argparse.Namespace) -> str:
 
 
 def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
-    """Returns `wanted` as an object's name if it has that form and matches no listed object, or else None.
+    """Parses `wanted` as an object's unique name, 32 hex digits. Returns None if it isn't one, or is in `objects`.
 
     This lets a user repeat the revocation of an object that is already gone from the list.
     """

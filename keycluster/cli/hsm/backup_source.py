@@ -61,7 +61,7 @@ class BackupSource:
         return await newest_backups(store, members=members)
 
     def open(self) -> OpenBackup:
-        """Asks for the shares, and decrypts and merges the backups."""
+        """Asks for the secret shares of the recovery key, decrypts the backups with it, and merges them into one."""
         key = ask_for_recovery_key(self._options.shares_file, self.newest.file.recovery_key_id)
         with reading(self._options.backup):
             backup, self.used = merge_backups(
@@ -73,7 +73,11 @@ class BackupSource:
 
     @property
     def oldest_s(self) -> int:
-        """The time of the oldest merged backup. A later command may be in none, because the others' members may lag."""
+        """The creation time of the oldest of the merged backups, in seconds since 1970.
+
+        Any later command may be missing from the restore, because the members that wrote the newer backups may have
+        lagged.
+        """
         return min(each.file.header.created_at for each in self._found if each.name in self.used) // SECOND
 
     @property

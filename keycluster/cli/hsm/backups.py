@@ -136,7 +136,11 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
 
 
 def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tuple[BackupFile, FetchedBackup]:
-    """Fetches a backup, notes it in the journal, and writes it to `file`. Raises CommandFailed."""
+    """Fetches a backup from the HSM cluster, verifies its signatures, and writes it to `file`.
+
+    It also logs the backup in the tenant directory's journal, from which a restore repeats later revocations. Raises
+    CommandFailed.
+    """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> FetchedBackup:
         return await fetch_backup(officer, on_snapshot=session.backup_recorder())
@@ -168,7 +172,8 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Writes a backup of the HSM cluster to a file.
 
-    Returns exit status 1 if the backup was written while a member didn't respond, or had set updates aside.
+    Returns exit status 1 if the file may lack updates: a member didn't respond, or it has quarantined updates after
+    missing a CA rotation.
     """
     with new_backup_file(options.out) as file:
         session = OfficerSession(options)
@@ -246,7 +251,10 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     header = file.header
 
     async def check_tenant() -> tuple[Tenant | None, str]:
-        """Checks that the tenant directory fits the backup. Returns its tenant, if any, and its passphrase."""
+        """Checks that the node's token and the tenant directory (the officer's files) match the backup.
+
+        Returns the directory's decrypted CA and its passphrase, or None and a new passphrase if it is to be recreated.
+        """
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):
             if not options.new_tenant:

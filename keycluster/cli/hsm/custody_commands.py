@@ -53,7 +53,7 @@ def add_to(
 ) -> argparse.ArgumentParser:
     """Adds the commands `backup`, `restore`, `rotate` and `quorum` to `keycluster hsm`.
 
-    Returns the parser of `restore`, which still needs the options of a new member.
+    Returns the parser of `restore`, to which the caller must add the options that configure the restored HSM node.
     """
     backup = group.add_parser("backup", help="back up the cluster's keys", description=BACKUP_DESCRIPTION)
     _add_backup(backup.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)

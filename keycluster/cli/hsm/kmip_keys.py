@@ -1,7 +1,8 @@
-"""Implements `hsm kmip-key`.
+"""`keycluster hsm kmip-key …`: manages the keys of KMIP clients.
 
-These commands are ordinary KMIP clients. The members therefore authorise, replicate and log them like any other, and
-the officer gains no way to put a key into a group without a certificate that a quorum would have to approve.
+These commands connect as ordinary KMIP clients, so the members authorise, replicate and log them like any other. They
+give the officer no extra power: adding a key to a group of clients still takes a client certificate, which needs M-of-N
+approval if that is turned on.
 """
 
 import argparse

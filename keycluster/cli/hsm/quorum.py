@@ -1,4 +1,4 @@
-"""`keycluster hsm quorum …`: sets and shows an HSM cluster's quorum."""
+"""`keycluster hsm quorum …`: sets and shows which M of N officers must approve an HSM cluster's admin commands."""
 
 import argparse
 from typing import Any

@@ -63,8 +63,8 @@ UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds ou
 def rotate(options: argparse.Namespace, output: Output) -> int:
     """Replaces the cluster's CA, masking keys and recovery key, or resumes doing so.
 
-    Returns exit status 1 while a member lacks a part of the rotation, or has withdrawn updates that await the officer's
-    decision.
+    Returns exit status 1 if a member still lacks its new certificate or masking keys, or may have got those keys before
+    it was removed. It also does if a member that missed the rotation has quarantined updates for the officer to review.
     """
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
@@ -199,7 +199,10 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
 
 
 def _confirm(plan: RotationPlan, renewal_days: int, options: argparse.Namespace, output: Output) -> None:
-    """Shows who keeps access, and raises CommandFailed unless the officer confirms exactly that."""
+    """Shows the members, regions and clients that will keep their access after the CA rotation.
+
+    Raises CommandFailed unless the officer confirms that list, at the prompt or with the matching `--confirm` code.
+    """
     if options.confirm == plan.confirmation_code:
         return
     if output.json:

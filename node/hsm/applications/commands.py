@@ -70,7 +70,7 @@ _WRITES: Final = (
 
 
 class ApplicationCommands:
-    """Maps requests to crypto users' accounts, and enforces each user's own rate limits."""
+    """Handles the requests about crypto users and their keys, and enforces per-user rate limits on uses and writes."""
 
     def __init__(
         self,

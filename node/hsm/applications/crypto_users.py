@@ -76,7 +76,7 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
         return Account(name, self._existing(name).generation)
 
     def last_account(self, name: str) -> Account | None:
-        """Returns the account that has this name, or that had it last."""
+        """Returns the identity of the latest crypto user with this name, even if deleted, or None if there was none."""
         user = self._record(name)
         return None if user is None else Account(name, user.generation)
 

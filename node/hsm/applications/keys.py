@@ -295,10 +295,10 @@ class ApplicationKeys:
     async def _create(
         self, account: Account, creation: Creation, attributes: Attributes, make: Callable[[], Awaitable[ObjectFact]]
     ) -> ObjectInfo:
-        """Stores an object in two AZs and then makes it visible.
+        """Creates a key or other object: stores it in two AZs, and then makes it visible to clients.
 
-        If either step fails, a destroyable object is deleted. An undestroyable one never is, because a later attempt
-        may have completed it at another member.
+        If either step fails, the object is deleted again. One with CKA_DESTROYABLE false is left while its owner
+        exists, because the client's retry may have finished creating it at another member.
         """
         await self._masking.require()
         label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
@@ -321,9 +321,10 @@ class ApplicationKeys:
                 raise
 
     async def _end_attempts(self, account: Account, creation: Creation, attributes: Attributes) -> bytes | None:
-        """Deletes the objects that the client's earlier, abandoned attempts at this creation have left.
+        """Deletes the objects left by a client's earlier attempts at this request, which got no response.
 
-        One with CKA_DESTROYABLE false stays, and its name is returned if this attempt can use it.
+        Objects with CKA_DESTROYABLE false aren't deleted. If one of those matches `attributes`, its name is returned,
+        so that the caller finishes creating it instead of a duplicate. Otherwise returns None.
         """
         stored, kept, deleted = self._objects.by_name, list[bytes](), list[bytes]()
         for attempt in creation.abandoned:
@@ -338,7 +339,10 @@ class ApplicationKeys:
         return next((name for name in present if stored[name].attributes in (None, attributes)), None)
 
     async def _complete(self, account: Account, name: bytes, attributes: Attributes) -> ObjectInfo:
-        """Copies a stored object to another AZ, and then its attributes, which make it visible."""
+        """Finishes creating an object: replicates it to another AZ, and then stores and replicates its attributes.
+
+        The attributes come last because clients see an object as soon as it has them.
+        """
         record = self._sharing.store.get(FactKind.APPLICATION_OBJECT, name)
         if record is None:
             raise _not_found(name)
@@ -386,7 +390,10 @@ class ApplicationKeys:
             raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
     def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
-        """Signs a record. Its version is the time, by which members before link version 4 order revocations too."""
+        """Signs a new version of a replicated record, with a version number that is based on the current time.
+
+        Members before version 4 of the HSM link protocol rely on that number alone to order a revocation and a grant.
+        """
         known = self._sharing.store.get(kind, name)
         steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
         time = max(self._now_ms(), time + (SHARE_VERSION_GAP if kind is FactKind.KEY_SHARE else 1))
@@ -407,7 +414,8 @@ class ApplicationKeys:
     async def set_attributes(self, account: Account, name: bytes, attributes: Attributes) -> Spread:
         """Replaces the attributes of an object that the account owns.
 
-        A member enforces only the restrictions that it has, so a new one succeeds only once all members have it.
+        An update that adds a restriction, such as CKA_DESTROYABLE false, succeeds only once all members have stored it,
+        because a member that lacks it wouldn't enforce it.
         """
         async with self._queues[account].updates:
             self._find(account, name, must_own=True)
@@ -437,10 +445,13 @@ class ApplicationKeys:
         return record
 
     async def _confirm_restriction(self, account: Account, proposal: Fact, attributes: Attributes) -> Spread:
-        """Sends a restriction to every member, and raises `HsmRefusal` if a concurrent update has superseded it.
+        """Ensures that all members enforce `proposal`, an update that adds a restriction such as CKA_MODIFIABLE false.
 
-        A member that has the proposal accepts no update that lacks the restriction, but it may still be writing one
-        that it accepted earlier. The second record waits behind that write, so the poll finds every such update.
+        Raises `HsmRefusal` if a member is unreachable, or a concurrent update has replaced the restriction.
+
+        A member that has the proposal rejects updates without the restriction, but may still be writing one that it
+        accepted earlier. So the attributes are sent a second time, which queues behind any such write. Polling the
+        members after that finds every conflicting update.
         """
         name = proposal.name
         _require_everywhere((await self._others.spread(proposal)).missing)
@@ -475,7 +486,8 @@ class ApplicationKeys:
     async def _record_names(self, recipients: Iterable[Account]) -> None:
         """Stores the labels and ids under which these users now see the keys that are shared with them.
 
-        Call it before an update that may free a label or id, so that no shared key takes it over.
+        Call it before deleting or relabelling an object. Otherwise a shared key could take over the freed label or id,
+        and a program that searches for it would get another user's key.
         """
         for recipient in sorted(recipients):
             await trio.lowlevel.checkpoint()
@@ -515,10 +527,10 @@ class ApplicationKeys:
         return self._durable(await self._others.spread(record, *permission.records(self._sharing.store)))
 
     async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
-        """Shares a key with `other`, and then confirms the label and id under which that user sees it.
+        """Gives the crypto user `other` access to a key, and then fixes the label and id under which it sees the key.
 
-        If members are lost in between, these stay provisional, because a share that is in effect must not look as if it
-        had failed.
+        If too few members are reachable for the second step, the label and id stay provisional, and lose any conflict
+        with another shared key. That raises no error, because the access is already in effect.
         """
         if not self._objects.by_name[name].is_shared_with(other):
             await self._others.require_current("the key wasn't shared")
@@ -544,9 +556,10 @@ class ApplicationKeys:
         return await self._others.spread(record)
 
     async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
-        """Stores the record that shares a key with `other`.
+        """Stores and returns the record that gives the crypto user `other` access to a key.
 
-        A share that is already in force stays as it is: a new version could revive it with its old label and id.
+        If that user has access already, the existing record is returned. A new version could override a concurrent
+        revocation, and bring the key back under its old label and id.
         """
         has_names, record_name = await self._may_record_names(), name + other.name.encode()
         key = self.visible(account, name)
@@ -566,9 +579,11 @@ class ApplicationKeys:
         return record
 
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
-        """Deletes an object as its owner, or as the officer if `account` is None. Only the officer can force it.
+        """Deletes an object as its owner, or as the officer if `account` is None.
 
-        The officer relays a deletion to more members, and checks its durability then.
+        With `force`, the officer can delete one that has CKA_DESTROYABLE false. An owner gets `HsmRefusal` if too few
+        members have stored the deletion. The officer doesn't, because its client forwards the deletion to further
+        members and then checks that itself.
         """
         if account is None or name in self._objects.owned[account]:
             await self._record_names(self._viewers([name]))

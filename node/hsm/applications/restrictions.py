@@ -15,7 +15,10 @@ STAGES: Final = 4
 
 
 class Stage(IntEnum):
-    """The progress of an update that adds a restriction. Each stage is a new version with the same attributes."""
+    """The replication progress of an update that restricts an object, for example by CKA_MODIFIABLE false.
+
+    The stage is encoded in the version number of the object's attributes, which are written again for each stage.
+    """
 
     PROPOSED = 0
     DELIVERED = 1
@@ -25,15 +28,18 @@ class Stage(IntEnum):
 
 
 def is_confirmed(version: int) -> bool:
-    """Whether every member that has the object enforces the restrictions in this version of its attributes."""
+    """Whether the version number of an object's attributes shows that their PKCS #11 restrictions are final.
+
+    If so, every member that has the object enforces them, and no concurrent update can undo them.
+    """
     return version < RESTRICTION_STEP or version % STAGES == Stage.CONFIRMED
 
 
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
-    """Returns the record version for an update of an object's attributes.
+    """Returns the version number for an update of an object's attributes. Of concurrent updates, the highest wins.
 
-    Versions follow the time, so the later update wins. But one with `is_stepping`, such as a new restriction, wins over
-    all concurrent ones without it.
+    The number follows the clock, and its lowest bits hold `stage`. `is_stepping` adds a large step, so that an update
+    such as a new restriction beats every concurrent one without that step, even a later one.
     """
     steps, time = divmod(version, RESTRICTION_STEP)
     time = max(now_ms, time + STAGES)
@@ -80,7 +86,8 @@ def protections(attributes: Attributes) -> set[tuple[str, int]]:
 def check_copy(original: ObjectInfo, copy: CopyKey) -> None:
     """Raises `HsmRefusal` unless the key may be copied, and the copy allows no more than the original.
 
-    A key is copyable only if its creator said so. Release 0.3.0 showed CKA_COPYABLE false, and didn't store it.
+    CKA_COPYABLE must be explicitly true. If it is absent it counts as false, because release 0.3.0 reported false for
+    its keys without storing the attribute.
     """
     if original.key_type is None:
         raise HsmRefusal(HsmCode.INVALID, "this object is not a private or secret key")

@@ -49,9 +49,9 @@ class SharedObject(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """A shared key or one of its certificates, before conflicts over labels and ids are resolved.
+    """A key or certificate that is shared with a user, and the label and id that it would like to appear under.
 
-    Sorts by precedence.
+    If two of them conflict, the one that sorts first, which is the older, gets the label or id.
     """
 
     since: int
@@ -103,7 +103,11 @@ def shared_view(objects: ApplicationObjects, recipient: Account, *, without: byt
 
 
 def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes, *, now: int) -> SharedNames:
-    """Returns the provisional labels and id of a newly shared key: its own, unless the recipient already uses them."""
+    """Chooses the PKCS #11 labels and id under which `recipient` will see a key that is being shared with it.
+
+    They are the key's own, except for any that the recipient already sees on another object. They are provisional until
+    `confirmed_names` has checked them against keys that were shared concurrently.
+    """
     content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
     assert content is not None
     assert attributes is not None
@@ -126,9 +130,10 @@ def provisional_names(objects: ApplicationObjects, recipient: Account, name: byt
 def confirmed_names(
     objects: ApplicationObjects, recipient: Account, name: bytes, provisional: SharedNames, *, now: int
 ) -> SharedNames:
-    """Returns a new share's final labels and id: those of its provisional ones that are still free.
+    """Returns the final PKCS #11 labels and id under which `recipient` sees a key that was just shared with it.
 
-    The share ranks below all that are confirmed already.
+    The key keeps those of its `provisional` ones that no other object has taken meanwhile. In later conflicts it yields
+    to all keys whose labels were final before.
     """
     times = (shared.since for shared in shared_view(objects, recipient).values() if shared.since < PROVISIONAL)
     since = max([now, *(time + 1 for time in times)])  # Another member's clock may be ahead.
@@ -163,9 +168,10 @@ def _free_names(
 def names_to_record(
     objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
 ) -> dict[bytes, SharedNames]:
-    """Returns the labels and id that each shared key now shows, if they differ from those in its share's record.
+    """Returns the labels and id under which `recipient` now sees each shared key, where the stored ones differ.
 
-    Record them before an update frees a name. Otherwise a share that had lost that name would get it back.
+    They differ if the key has lost a label or id to another object. Store them before that object is deleted or
+    relabelled, or the shared key would get the label or id back.
     """
     certificates = defaultdict(list)
     for name, (key, attributes, since) in view.items():
@@ -186,7 +192,7 @@ def has_free_handle(objects: ApplicationObjects, recipient: Account, name: bytes
 
 
 class _Claims:
-    """The labels and ids that are in use for one recipient."""
+    """Tracks the PKCS #11 labels and ids that one user already sees, so that a key shared with it can't reuse them."""
 
     def __init__(self, objects: ApplicationObjects, recipient: Account) -> None:
         self._own: defaultdict[Selector, list[bytes]] = defaultdict(list)
@@ -233,10 +239,11 @@ def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: 
 
 
 def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
-    """Returns the attributes with these labels and this id.
+    """Returns a copy of a shared object's attributes with the given label, id and public key's label.
 
-    It removes any others from `extra`, because the PKCS #11 library would prefer them. A destroyed public key stays
-    visible.
+    `stored.extra`, the encoded further PKCS #11 attributes, can hold labels and ids too. Those are removed, because the
+    client library would show them instead. The copy always has a public key object, even if the owner destroyed its
+    own.
     """
     extra = read_extra(stored)
     public_key = _without_names(extra.public_key or {})
@@ -269,9 +276,9 @@ def _offers(objects: ApplicationObjects, recipient: Account) -> list[_Offer]:
 
 
 def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: list[_Offer]) -> list[_Offer]:
-    """Returns the certificates that come with these shared keys.
+    """Returns the owner's certificates that `recipient` may see because they belong to these shared keys.
 
-    The keys must have one owner, and be sorted by precedence.
+    The keys must have one owner, and be sorted oldest first: a certificate that matches several goes with the first.
     """
     offers, certificates = [], _certificates(objects, owner_of(keys[0].content))
     by_id: dict[bytes, tuple[_Offer, bool]] = {}
@@ -294,7 +301,7 @@ def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: l
 
 
 def _certificates(objects: ApplicationObjects, owner: Account) -> dict[bytes, tuple[ObjectFact, Attributes]]:
-    """Returns an account's certificates by name, without any that the library would hide."""
+    """Returns a crypto user's certificates by name, except session objects, which only their creating process sees."""
     found = {}
     for name in sorted(objects.owned[owner]):
         content, attributes = objects.by_name[name].content, objects.by_name[name].attributes

@@ -27,7 +27,11 @@ def has_option(store: RecordStore, account: Account, option: UserOption) -> bool
 def new_key_mechanisms(
     store: RecordStore, owner: Account, key_type: KeyType, usage: int, listed: Sequence[int]
 ) -> tuple[tuple[int, ...], bool]:
-    """Returns a new key's list of mechanisms, and whether it decrypts PKCS #1 v1.5. A key never gains either later."""
+    """Applies the owner's per-user options to a new key.
+
+    Returns the key's list of allowed mechanisms, and whether it may decrypt with RSA PKCS #1 v1.5 padding. Both are
+    fixed at creation, so turning an option on later doesn't extend existing keys.
+    """
     if key_type.is_aes and not listed and has_option(store, owner, UserOption.ALL_AES_MODES):
         listed = possible_mechanisms(key_type)
     could_decrypt = (

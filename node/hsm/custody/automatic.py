@@ -142,7 +142,7 @@ class AutomaticBackups:
     def _current(self) -> _Series:
         """Returns the progress of automatic backups, which starts again if their settings have changed.
 
-        If they are failing or overdue, it stops counting their keys as backed up.
+        If the backups are failing or overdue, it also marks the keys in them as no longer backed up.
         """
         if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
             self._series = _Series(record)
@@ -243,7 +243,7 @@ class AutomaticBackups:
     async def _is_shared(self, store: ObjectStore) -> bool:
         """Whether another member, even a removed one, has written to this backup store.
 
-        An unmounted directory fails this check.
+        This detects a network directory that isn't mounted here, which would hold only this member's backups.
         """
         me = self._state.me
         own = backup_store.member_directory(me.cluster_id, me.node)

@@ -111,7 +111,10 @@ class OpenBackup:
 def new_header(
     records: Sequence[Fact], *, member: Fact, recovery_key: Fact, cluster_id: str, ca: bytes, now: int, entropy: Entropy
 ) -> tuple[BackupHeader, bytes]:
-    """Returns the header of a new backup, and its file key. Raises `WrapError`."""
+    """Returns a new backup's header, and the random key with which to encrypt the file. Raises `WrapError`.
+
+    The header contains that key, encrypted to the cluster's recovery key.
+    """
     file_key = entropy.random_bytes(FILE_KEY_BYTES)
     wrapped = entropy.wrap(file_key, to=content_of(recovery_key, RecoveryKeyFact).file_public_key, info=LABEL)
     nouns = ("KMIP objects" if is_kmip_object(fact) else _COUNTED.get(fact.kind, "other records") for fact in records)
@@ -215,7 +218,10 @@ def _frame(content: bytes) -> bytes:
 
 
 def _frames(content: memoryview) -> list[memoryview]:
-    """Splits the frames up to the signature, which follows the empty one."""
+    """Splits a backup's body into its length-prefixed frames.
+
+    Raises `BackupInvalid` if a frame is truncated, or if more than the signature follows the empty end-of-data frame.
+    """
     frames: list[memoryview] = []
     while content:
         end = LENGTH_BYTES + int.from_bytes(content[:LENGTH_BYTES], "big")

@@ -48,9 +48,9 @@ def member_directory(cluster_id: str, node: str) -> str:
 
 
 def id_prefix(generation: int, earlier: Sequence[ListedBackup]) -> bytes:
-    """Returns the start of the next backup's id, whose sequence number follows `earlier`.
+    """Returns the first bytes of the next automatic backup's id: `generation`, and the next sequence number.
 
-    Raises `ObjectStoreFailed`.
+    `earlier` lists the member's existing backups in order. Raises `ObjectStoreFailed` if the numbers are used up.
     """
     if earlier and earlier[-1].sequence >= SEQUENCE_MAX:
         raise ObjectStoreFailed(f"no name can follow {earlier[-1].name}: delete it")

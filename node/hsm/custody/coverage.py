@@ -55,7 +55,7 @@ class BackupCoverage:
         self._uncovered: set[RecordId] = set()
 
     def contents(self) -> BackupContents:
-        """Returns the contents that a backup would have now."""
+        """Returns the names of the keys that a backup taken now would contain, and the id of its recovery key."""
         keys = ((each.kind, each.name) for _, each in self._state.store.after(0) if self._is_key(each))
         return BackupContents(stored_recovery_key_id(self._state.store.get), frozenset(keys))
 
@@ -73,9 +73,9 @@ class BackupCoverage:
         return len({(kind, name[:KEY_NAME_BYTES] if kind is FactKind.KEY else name) for kind, name in self.uncovered()})
 
     def needs_backup(self, record: Fact) -> bool:
-        """Whether a record calls for a new backup.
+        """Whether storing this record should trigger an automatic backup.
 
-        Those of session keys, of unfinished creations and of backups themselves don't.
+        Records of session keys, of objects that are still being created, and about the backups themselves don't.
         """
         if record.kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES):
             stored = self._state.objects.by_name.get(record.name)
@@ -85,7 +85,10 @@ class BackupCoverage:
         return (record.kind, record.content) != (FactKind.OBJECT_DELETED, SESSION_KEY_TOMBSTONE)
 
     async def write_receipt(self, contents: BackupContents) -> list[Fact]:
-        """Stores and returns the records that list the keys in the officer's file. Raises `HsmRefusal`."""
+        """Records which keys are in a backup file that the officer has saved, so that they count as backed up.
+
+        Returns the new records, for the caller to replicate. Raises `HsmRefusal`.
+        """
         digests, records = sorted(map(_digest, contents.keys)), []
         for number, start in enumerate(range(0, len(digests), RECEIPT_KEYS_MAX)):
             receipt = _Receipt(contents.recovery_key, digests[start : start + RECEIPT_KEYS_MAX])

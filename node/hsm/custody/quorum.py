@@ -88,7 +88,7 @@ class QuorumGate:
         self._pending: dict[bytes, _PendingCommand] = {}
 
     def admit(self, client: ClientSession, request: HsmRequest) -> None:
-        """Consumes the approval of a request that needs one."""
+        """Raises `HsmRefusal` if a request needs approval by M of N officers and lacks it. Each approval works once."""
         if isinstance(request, Introduce):
             check_introduction(request.record, self._state.store.get)
         if client.role is not HsmRole.OFFICER or not (quorums := self._quorums_for(request)):
@@ -142,7 +142,7 @@ class QuorumGate:
         return Done()
 
     def subject_of(self, submitted: SubmitApprovals) -> str:
-        """Returns the officers who signed and the command, for the log."""
+        """Returns the audit log's text for submitted approvals: the signers' names, and the approved command."""
         pending = self._pending.get(submitted.nonce)
         if pending is None:
             return ""
@@ -169,7 +169,7 @@ class QuorumGate:
         return tuple(quorum for quorum in quorums if quorum.threshold)
 
     def _has_no_effect(self, record: Fact) -> bool:
-        """Whether a member record would change nothing, and so needs no approval.
+        """Whether storing a membership record would change nothing, so that it needs no M-of-N approval.
 
         A record that is merely outdated here doesn't qualify: it is forwarded, and a lagging member may store it.
         """
@@ -181,7 +181,11 @@ class QuorumGate:
 
 
 def check_introduction(record: Fact, lookup: Lookup) -> None:
-    """Under a quorum, lets a member announce only its new address. Other records must come from a known member."""
+    """Checks the membership record that a connecting node presents about itself, if M-of-N approval is on.
+
+    Raises `HsmRefusal` if the record would add or remove a member, or change its keys: such records need approval, so
+    they must come from a known member. A change of address is allowed.
+    """
     known = lookup(FactKind.MEMBER, record.name)
     if not stored_quorum(lookup).threshold or not supersedes(record, known):
         return
@@ -191,7 +195,10 @@ def check_introduction(record: Fact, lookup: Lookup) -> None:
 
 
 def check_certificate(certificate: ClientCertificate, lookup: Lookup) -> None:
-    """Under a quorum, rejects a KMIP client certificate that isn't recorded. Recording one needs approval."""
+    """Raises `HsmRefusal` if M-of-N approval is on and the cluster has no record of this KMIP client certificate.
+
+    Recording a certificate needs that approval, so the CA's key alone isn't enough to add a client.
+    """
     known = lookup(FactKind.OBJECT, certificate.record_name)
     if (known is None or known.content != certificate.der) and stored_quorum(lookup).threshold:
         raise HsmRefusal(HsmCode.NOT_ALLOWED, f"the officers haven't approved certificate {certificate.serial}")

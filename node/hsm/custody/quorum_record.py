@@ -1,4 +1,4 @@
-"""Reads an HSM cluster's quorum, for its members and its officer."""
+"""Reads an HSM cluster's quorum setting, which says which M of N officers must approve administrative commands."""
 
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME

@@ -65,7 +65,11 @@ def last_backup_s(lookup: Lookup) -> int | None:
 def generate_recovery_key(
     tenant: Tenant, shared: RecoveryKey, *, threshold: int, shares: int, entropy: Entropy
 ) -> RecoveryKeyFact:
-    """Generates the RSA key pair, which can take a second. `shared` is derived from the shares' secret."""
+    """Generates the RSA key pair that protects backups, and returns the record to store. It can take a second.
+
+    In the record, the RSA private key and the CA's private key are encrypted to `shared`: the key that `threshold` of
+    the `shares` secret shares reconstruct.
+    """
     key = rsa.generate_private_key(RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE.bits)
     public_key = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     secrets = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()), tenant.authority.private_key

@@ -98,7 +98,11 @@ class RotationCommands:
         return Done()
 
     async def _check_removals(self, present: Collection[NodeId]) -> None:
-        """Raises `HsmRefusal` if the new masking keys could reach a member whose removal the rotation has undone."""
+        """Raises `HsmRefusal` if a CA rotation has reinstated a removed member, which would get the new masking keys.
+
+        That happens if the removal came after the rotation's member list was signed. It also raises if one of
+        `present`, the members that took part in the rotation, can't be asked about such removals.
+        """
         state = self._state
         peers = await self._others.ask(ReadRotation(), RotationState)
         undone = {node: each.undone_removals for node, each in peers.items() if each.ca == state.chain.ca}

@@ -53,7 +53,10 @@ class FetchedBackup:
 
 
 async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, str]]:
-    """Returns the newest recovery key and quorum records, and the members that didn't respond."""
+    """Reads the members' records of the backup recovery key, the M-of-N approval setting and the last backup.
+
+    Returns the newest version of each, and the members that didn't respond, each with the reason.
+    """
     responses = await officer.ask_living(custody_records)
     return _merged(responses.received.values()), responses.missing
 
@@ -75,8 +78,9 @@ async def fetch_backup(
 ) -> FetchedBackup:
     """Fetches a backup from one member, once it has the records of all members that respond.
 
-    `on_snapshot` gets the event for the journal, and the backup's id. Raises `OfficerFailed`, `ApprovalFailed`,
-    `HsmRefusal` or `LinkLost`.
+    `on_snapshot` is called before the download, so that the caller can log the backup. It gets `BACKUP`, or
+    `PARTIAL_BACKUP` if the members didn't all respond and agree, and the backup's id. Raises `OfficerFailed`,
+    `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
     """
     responses = await officer.ask_living(_all_records)
     wanted = _merged(replica.facts.values() for replica in responses.received.values())
@@ -111,7 +115,7 @@ async def confirm_backup(officer: Officer, header: BackupHeader) -> Mapping[Node
 async def set_backup_store(officer: Officer, request: SetBackupStore) -> tuple[dict[NodeId, HsmStatus | str], bool]:
     """Turns automatic backups on or off, and waits for the first backups.
 
-    Returns the members' statuses, and whether all of them follow the new setting.
+    Returns the members' statuses, and whether every member reports the new setting and no backup failure.
     """
     async with upgraded_link(officer, since=hsm_features.AUTOMATIC_BACKUPS.since) as link:
         await link.ask(request, Spread, deadline=trio.current_time() + PART_S_MAX)

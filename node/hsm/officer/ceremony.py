@@ -119,9 +119,9 @@ async def join_cluster(
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
     """Raises `OfficerFailed` if an interrupted CA rotation may still take effect, and would erase a new member.
 
-    It may until all members have removed those to which it was sent.
-
-    The members that took part in it refuse a join themselves, but the others don't know of it.
+    The rotation carries its own, older list of members. It is ruled out only if all members respond, and have removed
+    every member that was asked to begin it. The officer must check this, because only the members that took part in the
+    rotation know of it and refuse a join themselves.
     """
     if officer.tenant.proposed is None:
         return

@@ -73,7 +73,10 @@ class Responses(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of an update. It is in effect at all members but the `missing` ones, even if it isn't durable."""
+    """The result of an officer's update: the members that lack it, and whether enough AZs have stored it.
+
+    The update is in effect at all other members, even if `is_durable` is false.
+    """
 
     missing: tuple[NodeId, ...] = ()
     is_durable: bool = True
@@ -173,9 +176,9 @@ class Officer:
     async def _run_and_relay(
         self, request: HsmRequest, runner: HsmMember, status: HsmStatus, reached: Sequence[HsmMember]
     ) -> set[NodeId]:
-        """Runs the request at one member, and copies its records to those that it couldn't reach.
+        """Runs an update at the member `runner`, and forwards the resulting records to members that it couldn't reach.
 
-        Returns the members that have them.
+        `reached` lists the members that the officer can reach. Returns the members that now have the update.
         """
         async with self.link(runner) as link:
             spread = await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
@@ -233,10 +236,12 @@ class Officer:
     ) -> None:
         """Collects and submits the officers' approvals for a command that sends a request to each of several members.
 
-        Does nothing if they have no quorum.
+        It fetches a challenge from each member that responds, and the officers sign once for all of them. It does
+        nothing if no member requires M-of-N approval. Raises `ApprovalFailed`.
 
-        The officers sign once for all members. Members that don't respond are skipped. So is `untrusted`, unless its
-        challenge is like another member's, or is for `quorum`. Raises `ApprovalFailed`.
+        `untrusted` is a possibly compromised member, which must not be able to block the command. Its challenge is
+        included only if it names the approval setting `quorum`, or has another member's setting and about the same
+        expiry.
         """
         challenges: dict[HsmMember, Challenge] = {}
 
@@ -332,7 +337,10 @@ class Officer:
     # Removal.
 
     async def check_unconfirmed(self) -> Responses[HsmStatus]:
-        """Asks removed members whether they have destroyed their keys. Returns the results of those still in doubt."""
+        """Asks the removed members that haven't yet confirmed destroying their keys whether they have done so.
+
+        Returns the status, or the failure to respond, of each one that may still have its keys.
+        """
         responses = await self.ask_each(read_status, list(self.unconfirmed.values()))
         for node, status in list(responses.received.items()):
             if knows_own_removal(status) and not status.is_suspended and not status.token_trouble:
@@ -357,13 +365,16 @@ class Officer:
     ) -> Spread:
         """Removes a member permanently. If it responds, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
 
-        Unless `force` is set, first waits until every other responding member has all of its records. For a member that
-        is already removed, sends the same record again, and with `distrusts` awaits approvals only by the current
-        quorum.
+        Without `force`, it first waits until every other responding member has all of that member's records. A member
+        that doesn't respond is *suspended*: it is removed, but keeps its keys, which may be the only copies. With
+        `force`, that happens only if `suspends_if_silent` is set.
 
-        Without `force`, or with `suspends_if_silent`, a member that doesn't respond is suspended. A repetition erases
-        it if all its keys have another copy, or if `keeps_keys` has the others fetch them first. `report` gets a line
-        for each key and update that the others lack.
+        Calling this again for a suspended member erases it, if all of its keys have another copy or `force` is set.
+        With `keeps_keys`, the others first copy the keys that they lack. `report` gets a line for each key and update
+        that they lack.
+
+        For any other removed member, or with `distrusts`, a further call only resends the removal. With `distrusts`,
+        that member can demand approvals only under the cluster's current M-of-N setting.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -438,7 +449,7 @@ class Officer:
         return spread
 
     async def unlisted_member(self, node: NodeId) -> HsmMember | None:
-        """Finds a member that joined under the retired CA, and that the rotation's list of members lacks."""
+        """Returns the member `node` if it joined under the old CA, unknown to a CA rotation. Otherwise returns None."""
         states = await self.ask_each(read_rotation, self.members if self.tenant.rotations else ())
         members = (_member_in(record) for state in states.received.values() for record in state.unlisted)
         return next((member for member in members if member.node == node), None)
@@ -479,10 +490,11 @@ class Officer:
         return {member.node: await self._tell_removed(member, record) for member, record in removals.items()}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
-        """Waits until `removed` responds to the officer (returns True), or no survivor reaches it either (False).
+        """Finds out whether `removed`, a member that is about to be removed and didn't respond, is really down.
 
-        Raises `OfficerFailed` if survivors still reach it but the officer can't: the member isn't lost, and removing it
-        would destroy its data.
+        Returns True once it responds, and False once none of the remaining members (`survivors`) reaches it either.
+        Raises `OfficerFailed` if after `patience_s` they still reach it but the officer can't: the member isn't lost,
+        and removing it would destroy its data.
         """
         until = trio.current_time() + patience_s
         while True:
@@ -561,9 +573,9 @@ class Officer:
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:
-        """Stops tracking a removed member that has confirmed its removal.
+        """Takes a removed member off the list of those that have yet to confirm destroying their keys.
 
-        It stays tracked while an interrupted rotation, which has older member records, can undo the removal.
+        It stays listed while an interrupted CA rotation, whose list of members is older, could still reinstate it.
         """
         if self.tenant.proposed is None and all(member.node != node for member in self.members):
             self.unconfirmed.pop(node, None)
@@ -604,7 +616,7 @@ def _rank(status: HsmStatus) -> tuple[bool, bool, int, int]:
 
 
 async def custody_records(link: HsmLink) -> tuple[Fact, ...]:
-    """Returns the member's records of the recovery key, the quorum and the last backup."""
+    """Fetches a member's records of the backup recovery key, the M-of-N approval setting and the last backup."""
     try:
         return (await link.ask(ReadCustody(), Custody)).records
     except HsmRefusal as refusal:
@@ -631,8 +643,10 @@ async def lacking_after_wait(link: HsmLink, records: Sequence[Fact], patience_s:
 
 
 async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
-    """Waits up to `patience_s` until the member has an encryption budget for every key. A new member gets its budget
-    from its peers, and a removed peer's budget is lost."""
+    """Waits up to `patience_s` until the member has been allotted a part of every key's limit on encryptions.
+
+    Call it before removing another member: a new member gets its part from its peers, and a removed peer's is lost.
+    """
     until = trio.current_time() + patience_s
     while (await read_status(link)).unbudgeted and trio.current_time() < until:  # noqa: ASYNC110
         await trio.sleep(POLL_S)

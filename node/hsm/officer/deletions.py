@@ -1,6 +1,7 @@
 """Predicts from a member's records whether it would refuse to delete a crypto user or an application key.
 
-In a partition such a deletion runs on each side in turn. The first side's can't be undone if the second refuses.
+In a network partition, the officer runs such a deletion on each side in turn. It checks all sides beforehand, because a
+deletion on the first side can't be undone if the second refuses.
 """
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
@@ -13,7 +14,10 @@ from keycluster.node.hsm.state.objects import Account, owner_of
 
 
 def check_deletable(request: DeleteCryptoUser | DeleteObject, records: MemberRecords) -> None:
-    """Raises the `HsmRefusal` with which the member that has these records would protect its objects."""
+    """Raises `HsmRefusal` if a member with these records would refuse the deletion.
+
+    It would if the user still owns objects, or an object has CKA_DESTROYABLE false, unless the request overrides that.
+    """
     names = [request.name] if isinstance(request, DeleteObject) else _owned_by(request.user, records)
     found = {name: record for name in names if (record := records.get(FactKind.OBJECT_ATTRIBUTES, name)) is not None}
     if found and isinstance(request, DeleteCryptoUser) and not request.with_objects:

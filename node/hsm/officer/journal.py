@@ -104,7 +104,10 @@ require(
 
 
 def entry_for(request: HsmRequest, now_s: int) -> JournalEntry | None:
-    """Returns the entry for a request that may have taken effect, or None if it needs none."""
+    """Returns the journal entry for an officer's request, or None if a later restore needn't know of the request.
+
+    Call it for every request that may have taken effect, even without a response.
+    """
     if isinstance(request, hsm_applications.SetCryptoUser) and request.is_new:  # It revokes no password.
         return None
     effect = EFFECTS.get(type(request))
@@ -148,9 +151,11 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 
 
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
-    """Returns the entries that a backup may lack. Times are compared only if the backup itself has no entry.
+    """Returns the journal entries of the commands whose effects may be missing from a backup.
 
-    A partial backup may lack everything since the last one at which all members responded and agreed.
+    These are the entries after the backup's own, and those concurrent with it. If not all members responded and agreed
+    at that backup, they start at the last backup at which all did. If the journal doesn't list the backup, they are the
+    entries dated `created_s` or later.
     """
     for place, entry in enumerate(entries):
         if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():

@@ -66,7 +66,10 @@ class MemberRecords:
         return self.facts.get((kind, name))
 
     def lacks(self, record: Fact) -> bool:
-        """Whether `record` has information that this replica lacks, and that would be lost without it."""
+        """Whether `record` is new to this copy: it isn't stored, superseded or deleted here.
+
+        A member's records of its own version and certificate never count, because nobody needs them once it is removed.
+        """
         if record.kind is FactKind.OBJECT and record.name.startswith((MEMBER_REPORT, MEMBER_CERTIFICATE)):
             return False  # These are of use only while their own member exists.
         return is_news(record, self.get)

@@ -92,9 +92,10 @@ class RestorePlan:
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
     def quorum(self) -> Quorum:
-        """Returns the restored cluster's quorum, which permits no more than the backup's or the last one set since.
+        """Returns the restored cluster's M-of-N approval setting, which is off if the officer has asked for that.
 
-        Raises `OfficerFailed`.
+        If it was changed after the backup, the result has the higher threshold of the two settings, and only the
+        officers that are in both. Raises `OfficerFailed` if too few officers remain.
         """
         stored, later = stored_quorum(MemberRecords(self.backup.records).get), quorums_in(self.later)
         if not self.keeps_quorum:
@@ -136,7 +137,10 @@ def check_token_kind(config: HsmConfig, backup: BackupFile) -> None:
 async def check_cluster_is_lost(
     config: HsmConfig, plan: RestorePlan, known: Sequence[HsmMember], *, environment: Environment
 ) -> None:
-    """Raises `OfficerFailed` if the node's name is taken, or a member in the backup or in `known` has its keys."""
+    """Raises `OfficerFailed` if the cluster to be restored is still running, or has used the new node's name before.
+
+    It counts as running if any member that the backup or `known` lists responds and still has its keys.
+    """
     records = [record for record in plan.backup.records if record.kind is FactKind.MEMBER]
     if config.node in {*(record.name.decode() for record in records), *(member.node for member in known)}:
         raise OfficerFailed(f"the member name {config.node} has been used before: choose another name")
@@ -230,7 +234,7 @@ async def _import_records(state: ReplicatedState, plan: RestorePlan, progress: C
 
 
 async def _renew_masking_keys(state: ReplicatedState, token: Token) -> None:
-    """Generates the masking keys of the last rotation, if the backup doesn't have them."""
+    """Generates new masking (key-wrapping) keys for the restored cluster, if the backup predates their rotation."""
     if generation := state.chain.generation:
         for id_ in sorted(in_generation(generation, await token.masking_keys())):
             await token.make_masking_key(id_)
@@ -243,7 +247,10 @@ def _as_lost(record: Fact, tenant: Tenant) -> Fact:
 
 
 async def _add_materials(state: ReplicatedState, now: int) -> int:
-    """Gives each key a new material. Returns the number of keys for which the token had no capacity."""
+    """Adds new key material to each restored key, because nobody knows how often the old material has encrypted.
+
+    Returns the number of keys that got none because the token was full.
+    """
     names = sorted(state.keys)
     for done, name in enumerate(names):
         try:
@@ -254,7 +261,10 @@ async def _add_materials(state: ReplicatedState, now: int) -> int:
 
 
 async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalEntry], report: RestoreReport) -> None:
-    """Revokes access again. Deleted keys are only reported, because their deletion may be the reason to restore."""
+    """Applies the revocations that the officer's journal lists after the backup to the restored cluster.
+
+    Keys that were deleted since are only added to `report`, because their deletion may be the reason for the restore.
+    """
     objects = {name.hex() for name in (*state.keys, *state.objects.by_name)}
     for entry in entries:
         name, text = entry.subject.encode(), ""
@@ -286,7 +296,10 @@ async def _turn_option_off(state: ReplicatedState, entry: JournalEntry) -> str:
 
 
 async def _disable_user(state: ReplicatedState, entry: JournalEntry) -> str:
-    """Locks a user whose password was reset, or who was deleted. Deleting a crypto user would orphan its keys."""
+    """Locks a restored user that was deleted, or whose password was reset, after the backup.
+
+    It doesn't delete the user again, which would orphan a crypto user's keys. Returns a line for the report, or "".
+    """
     is_crypto_user = entry.event in (Event.CRYPTO_USER_RESET, Event.CRYPTO_USER_DELETED)
     record = state.store.get(FactKind.CRYPTO_USER if is_crypto_user else FactKind.USER, entry.subject.encode())
     if record is None:

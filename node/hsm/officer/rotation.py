@@ -156,7 +156,10 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
-    """Returns those responding members that withdrew updates after a rotation, and await the officer's decision."""
+    """Returns the state of each responding member that has quarantined (set aside) updates after a CA rotation.
+
+    Those updates were accepted under the old CA, so the officer must review them.
+    """
     states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
     return {node: state for node, state in states.received.items() if state.set_aside}
 
@@ -173,10 +176,10 @@ async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCer
 
 
 async def remove_members(officer: Officer, plan: RotationPlan, *, progress: Callable[[str], None]) -> None:
-    """Removes the members that the rotation leaves out, before it begins.
+    """Removes the members that the plan excludes from a CA rotation. Call it before the rotation begins.
 
-    If it took effect late, they would have stored further keys meanwhile. And afterwards those that only the officer
-    reaches wouldn't obey the officer.
+    Leaving this to the rotation has two risks. If the rotation took effect late, those members would receive further
+    keys meanwhile. And one that is cut off from its peers wouldn't accept a removal that the new CA has signed.
     """
     await officer.learn_members()
     _check_confirmed(officer, plan)
@@ -256,11 +259,13 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 
 
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
-    """Finds out whether the cluster has accepted an interrupted `begin_rotation`, and if so updates the tenant.
+    """Finds out whether an interrupted CA rotation took effect, and if so saves the new CA and switches to it.
 
-    Otherwise the proposal stays until a rotation has begun, since the request may still be in transit. Returns whether
-    the cluster has accepted another attempt than the last. For a command that isn't the rotation, silent
-    members are no obstacle, and the old CA stays in use while a member that took part obeys it.
+    If it didn't, the proposed CA stays in the tenant directory, because the request may still be in transit. Returns
+    True only if the cluster accepted an earlier attempt instead of the latest.
+
+    Commands other than `hsm rotate` pass `is_rotating=False`. They tolerate members that don't respond, and keep using
+    the old CA while any member that took part in the rotation still does.
     """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
@@ -288,9 +293,10 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
 
 
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
-    """Raises `OfficerFailed` if one member says that all members with the new CA have been removed.
+    """Raises `OfficerFailed` if a member reports that all members with the new CA (`rotated`) have been removed.
 
-    That removal may be the officer's or an attacker's, so the officer must decide.
+    Either the officer or an attacker with the old CA may have removed them, so only the officer can say which side is
+    the real cluster.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:
@@ -304,10 +310,10 @@ async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: C
 
 
 async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
-    """Returns the tenant with the retired CA that the surviving members obey, and those members.
+    """Regains control of a cluster that has lost every member which knew of the last CA rotation.
 
-    No member can vouch for their updates or give them the rotation. They must be rotated again, as a cluster of their
-    own.
+    Returns the officer's credentials under the old CA that the surviving members still trust, and those members' names.
+    They must then be rotated again, because no member is left to check their updates or to give them the new CA.
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
     if current := [node for node, state in states.items() if state.ca == tenant.ca]:
@@ -365,7 +371,7 @@ async def continue_rotation(
 
 
 async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:
-    """Has a member that missed a rotation keep or destroy the keys that it has set aside."""
+    """Tells a member that missed a CA rotation to keep or destroy the keys that only it has, and has quarantined."""
     member = next((member for member in officer.members if member.node == node), None)
     if member is None:
         raise OfficerFailed(f"{node} is not a member")

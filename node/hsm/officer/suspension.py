@@ -1,4 +1,7 @@
-"""Compares a suspended member, which was removed while it was unreachable, with the cluster (design.md, rule H4)."""
+"""Checks whether a member that was removed while unreachable (suspended) has keys that the cluster lacks.
+
+Unless the officer forces it, such a member erases its keys only if they have another copy (design.md, rule H4).
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -50,12 +50,13 @@ def adoption(
 ) -> StoreUpdate:
     """Returns the database update that switches this member to the newest CA in `chain`.
 
-    The update stores those of `records` that this CA has signed.
+    `records` has the officer's records, such as the member list, signed by the new CA. They replace those that the old
+    CA signed. Some records are *set aside*, which means kept without effect until the officer reviews them: membership
+    changes that the new list lacks, and records signed by members that it lacks. If this member missed the rotation, so
+    are all records that the peer `source` doesn't have.
 
-    It erases the retired CA's records, but sets aside the changes of membership that the new CA doesn't know, and the
-    records of such members. A member that missed the rotation also sets aside all records that its peer lacks.
-    A withdrawn record may have superseded a restriction, so the same update stores the replacements from
-    `source`. Raises `RecordRefused`.
+    A record that is set aside may have replaced one that restricts access, so the same update stores the peer's
+    versions. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -112,7 +113,10 @@ def _is_removal(record: Fact | None) -> bool:
 
 
 def is_undone(retired: Fact, current: Fact | None) -> bool:
-    """Whether a rotation undoes a member's admission, removal or new address, which only the old CA's record has."""
+    """Whether a CA rotation loses a member's admission, removal or change of address.
+
+    `retired` is that member's record as signed by the old CA, and `current` its record from the new CA, if any.
+    """
     old = content_of(retired, MemberFact)
     if current is None:
         return not old.is_removed
@@ -123,7 +127,10 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether a record must be withdrawn, because this member missed a CA rotation and its peer lacks the record."""
+    """Whether an attacker with the old CA may have caused a record, so that it must be quarantined.
+
+    That is so if this member missed the CA rotation, and the peer that told it (`source`) doesn't have the same record.
+    """
     # Rule H3: the record's age doesn't count. If records from before the rotation's time were kept:
     #   1. The officer, whose clock is two hours fast, rotates while C is cut off.
     #   2. The retired CA deletes a key at C, which by C's clock is before the rotation.
@@ -142,7 +149,8 @@ def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
     """Raises `RecordRefused` unless the peer that sent a rotation's `records` is still a member under the new CA.
 
-    A removed member is told of the rotation too. If it could pass that on, it would choose which records survive.
+    Removed members learn of a rotation too, but must not pass it on. The receiver may keep only the records that the
+    sender also has, so a removed member could choose which records survive.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)
@@ -158,7 +166,10 @@ def _identity_keys(records: Iterable[Fact]) -> dict[str, bytes]:
 
 
 class AdoptionLock:
-    """Keeps work that was authorised under a retired CA from finishing after the switch."""
+    """A readers-writer lock between merges of replicated records (shared) and the switch to a new CA (exclusive).
+
+    It keeps work that was authorised under the old CA from finishing after the switch.
+    """
 
     def __init__(self) -> None:
         self._exclusive = trio.Lock()
@@ -195,7 +206,8 @@ class AdoptionLock:
     async def adopting(self, *, is_discarding: bool) -> AsyncIterator[None]:
         """Holds the lock for a switch to a new CA, after waiting for running merges of records.
 
-        The block is shielded, because it may close the caller's own connection.
+        `is_discarding` says that this member missed the rotation, and cancels all connections that it serves. The block
+        is shielded from cancellation, because the caller may be serving one of them.
         """
         with trio.CancelScope(shield=True):
             async with self._exclusive:

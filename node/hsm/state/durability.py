@@ -38,10 +38,11 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 
 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
-    """Whether the members that one member hasn't heard from could have acknowledged a revocation that it lacks.
+    """Whether a member that has no contact with the members in `unheard` may have missed a successful revocation.
 
-    They could if they make an update durable on their own. If it hears only from its own AZ, the officer may also have
-    removed that AZ's members as lost, after which the others no longer need them.
+    A revocation succeeds once two AZs have it, so this is true if `unheard` spans two AZs. It is also true if the
+    members still in contact are too few for a revocation of their own: the officer may have removed them as lost, after
+    which the others no longer need them.
     """
     heard = [node for node in azs if node not in unheard]
     return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
@@ -50,7 +51,8 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
     """Returns the reason why a CA rotation can't proceed while members in these AZs are absent, or "".
 
-    They will discard their own later updates, which is safe only if they can't make one durable on their own.
+    Absent members must all be in one AZ. When they return, they undo the updates that only they have, and members in
+    two AZs could already have reported such an update as successful.
     """
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""

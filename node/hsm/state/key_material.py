@@ -33,14 +33,17 @@ class KeyMaterialStore:
         return len(self._present)
 
     async def make(self, record_name: bytes) -> tuple[bytes, bytes]:
-        """Generates a material and imports it. Returns its wrapped form, and a check value for other members."""
+        """Generates key material and stores it in the token.
+
+        Returns the wrapped material, and a test ciphertext with which other members verify their import of it.
+        """
         wrapped = await self._token.make_key()
         material = material_name_of(record_name)
         await self._put(material, wrapped)
         return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
 
     async def take(self, record: Fact) -> None:
-        """Imports the key of a `KEY` record into the token, and verifies its check value."""
+        """Imports a replicated record's wrapped key into the token, and checks it on the record's test ciphertext."""
         material, content = material_name(record), content_of(record, KeyFact)
         await self._put(material, content.wrapped)
         try:

@@ -64,9 +64,11 @@ class MaskingKeys:
         return await self.spread(wanted, generators=[self._sharing.me.node, *self._sharing.others()])
 
     async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
-        """Sends this member's masking keys to those that lack any, after generating the wanted ones if it is its turn.
+        """Sends this member's masking (key-wrapping) keys to the members that lack any. Returns those that still do.
 
-        Every member must name the same `generators`. The result lists the members that still lack a key.
+        If this member lacks some of `wanted`, it first generates them, or raises `HsmRefusal` if another member has
+        them or is to generate them. One member is chosen from `generators` for that, so all members must pass the same
+        list.
         """
         async with self._spreading:
             states = await self._others.ask(ReadMaskingState(), MaskingState, timeout_s=TRANSFER_S_MAX)
@@ -90,7 +92,11 @@ class MaskingKeys:
     def _obstacle(
         self, missing: set[MaskingKeyId], held: Mapping[NodeId, set[MaskingKeyId]], generators: Collection[NodeId]
     ) -> str:
-        """Returns the reason why this member may not generate these keys, or "". No two members may both do so."""
+        """Returns the reason why this member may not generate the `missing` masking keys, or "" if it may.
+
+        Two members must never both generate them. So no member may have one yet, all `generators` must have responded,
+        and this member must be the one among them with the most masking keys, or the first by name in a tie.
+        """
         source = next((node for node, ids in held.items() if ids & missing), None)
         if source is None:
             if silent := sorted(set(generators) - held.keys()):
@@ -123,6 +129,10 @@ class MaskingKeys:
 
 
 def ids_in(state: MaskingState) -> set[MaskingKeyId]:
-    """Returns the ids of a member's masking keys. Link version 2 doesn't list them."""
+    """Returns the ids of the masking (key-wrapping) keys that a member reports having.
+
+    Version 2 of the HSM link protocol sends no ids, so they are then inferred from whether application keys are
+    enabled.
+    """
     ids = {MaskingKeyId(generation, Purpose(name)) for generation, name in state.keys if name in list(Purpose)}
     return ids or {FIRST_MASKING_KEY, *([MaskingKeyId(0, Purpose.APPLICATIONS)] if state.is_enabled else [])}

@@ -40,9 +40,10 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 
 
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
-    """Signs a record that takes a permission away, without storing it.
+    """Signs, but doesn't store, a record that revokes a permission, such as access to a shared key.
 
-    Returns no record while a member may run an older release, which couldn't lift the restriction again.
+    Returns it in a list. The list is empty while any member may run a release without such records, because that member
+    couldn't grant the permission again.
     """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
@@ -68,9 +69,10 @@ async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerCon
 
 
 async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str, *, version: int) -> None:
-    """Raises `HsmRefusal` unless every member has this link version. Call it before storing a record that needs it.
+    """Raises `HsmRefusal` unless every member supports at least this version of the HSM link protocol.
 
-    Once such a record exists, older members get no records, so there is nothing to check.
+    Call it before storing a record that older members can't decode. If one is stored already, the check is skipped,
+    because replication to older members has then stopped anyway.
     """
     if sharing.store.link_version >= version:
         return

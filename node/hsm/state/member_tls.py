@@ -9,7 +9,11 @@ from keycluster.node.identity.pki import expiry_of, public_key_of
 
 
 class MemberTls:
-    """Chooses the newer of the sealed certificate and the one from the last rotation."""
+    """Provides the TLS certificate and chain that this member presents.
+
+    It uses the newer of two certificates: the one in the node's sealed secrets file, and any that a CA rotation
+    installed.
+    """
 
     def __init__(self, state: ReplicatedState, sealed: TlsIdentity) -> None:
         self._state = state
@@ -40,7 +44,8 @@ class MemberTls:
     def _issuer(self, certificate: bytes) -> int:
         """Returns the position, among the tenant's CAs, of the one that issued a certificate.
 
-        An unknown CA counts as the next one: `hsm renew` ran while this member hadn't learnt of the rotation.
+        An unknown issuer counts as newer than all known CAs. It occurs if `hsm renew` issued the certificate after a CA
+        rotation that this member hasn't learnt of yet.
         """
         issuer = self._state.chain.issuer_of(certificate)
         return self._state.chain.generation + 1 if issuer is None else issuer

@@ -60,9 +60,10 @@ def owner_of(content: ObjectFact) -> Account:
 
 
 def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
-    """Returns the labels and id on which two versions of a key's share agree.
+    """Merges two versions of the labels and id under which a user sees a shared key, keeping those that agree.
 
-    Where they differ, the key's name takes the place of its label or id.
+    A label or id that differs is replaced by `key`, the key's unique name. Differing labels of its public key and
+    certificates are dropped.
     """
     labelled = {(each.name, each.label) for each in other.certificates}
     return SharedNames(
@@ -75,7 +76,10 @@ def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNam
 
 
 class ApplicationObjects:
-    """Merges the records of `OBJECT_KINDS` into the store, and keeps the token and an index consistent with them."""
+    """This member's application keys, certificates and data objects, indexed by name, owner and shared-with user.
+
+    It stores their replicated records, and imports and deletes the keys in the token to match.
+    """
 
     def __init__(
         self, store: RecordStore, token: Token, write: Callable[[StoreUpdate], Awaitable[None]], signer: RecordSigner
@@ -108,7 +112,7 @@ class ApplicationObjects:
                 self._index(record)
 
     def note_restrictions(self, records: Sequence[Fact]) -> None:
-        """Updates the index for the shares that these newly stored records restrict, or no longer restrict."""
+        """Updates the index after storing records that revoke or restore a user's access to a shared key."""
         for record in records:
             if share := self._store.get(FactKind.KEY_SHARE, restricted_name(record, FactKind.KEY_SHARE)):
                 self._index(share)
@@ -184,9 +188,10 @@ class ApplicationObjects:
             self._index(record)
 
     def _without_lost_names(self, record: Fact) -> Fact:
-        """Returns a key share's record, or a later version of it without any label or id that the share has lost.
+        """Keeps an incoming record from giving a shared key back a label or id that it has lost to another object.
 
-        Members that are cut off from each other record different losses, and only one of their records wins.
+        Returns the record unchanged, or a newer version with only the labels and id that the stored record has too.
+        This is needed because partitioned members can each record a different loss, and only one of their records wins.
         """
         known = self._store.get(record.kind, record.name)
         if record.kind is not FactKind.KEY_SHARE or known is None:

@@ -100,7 +100,7 @@ class PeerConnections:
         return set(self._links)
 
     def unpolled_s(self, node: NodeId) -> float:
-        """Returns the time for which this node may have missed a member's revocations."""
+        """Returns the seconds since this node last fetched new records, such as revocations, from that member."""
         now = trio.current_time()
         return now - self._polled_at.get(node, now)
 
@@ -143,9 +143,10 @@ class PeerConnections:
         return next((reason for node, reason in self._lacking.items() if node in others), "")
 
     async def may_lack_objects(self) -> bool:
-        """Whether other members may have acknowledged a key that this one lacks. Call it before listing keys.
+        """Whether this member may lack a key that was successfully created elsewhere. Call it before listing keys.
 
-        A member that is cut off from this one can't push its keys here, so then this first polls the remaining ones.
+        That is so if its token failed to import a key, or if members in two AZs are unreachable. If any member is
+        unreachable, it first polls the others, which may have copies of that member's new keys.
         """
         # Rule H5. If such a member reported a key as absent:
         #   1. A program creates its key at A and B, while C is cut off or lacks the masking keys.
@@ -205,7 +206,7 @@ class PeerConnections:
         return polled()
 
     async def until_ca(self, ca_id: bytes) -> None:
-        """Waits briefly for this node to fetch the rotation that another member's request has revealed."""
+        """If a peer has named a CA that this node doesn't know, polls for the CA rotation and briefly waits for it."""
         if ca_id not in self._sharing.chain.ids:
             self.poll_now()
         with trio.move_on_after(ROTATION_S_MAX):
@@ -252,7 +253,10 @@ class PeerConnections:
         return responses
 
     async def read_suspended(self, member: HsmMember) -> list[Fact]:
-        """Returns all records of a suspended member, unverified. Raises `HsmRefusal`."""
+        """Fetches all records of a member that was removed but has kept its keys. Raises `HsmRefusal`.
+
+        The caller must verify the records' signatures.
+        """
         chain = self._sharing.chain
         try:
             async with connected(member, network=self._network, identity=self._identity(), tenant_ca=chain.cas) as link:
@@ -350,11 +354,11 @@ class PeerConnections:
             self.synced_at[node] = trio.current_time()
 
     async def _adopt(self, member: HsmMember, link: HsmLink, response: Facts) -> None:
-        """Switches to the CA that a member obeys.
+        """Switches this node to the newer CA that a peer's response has revealed.
 
-        If this node missed the rotation, the retired CA may have commanded it since. So it sets its records aside
-        unless the member has them too, and serves again only once it has caught up.
-        Raises `LinkLost` or `HsmRefusal`.
+        If this node missed that rotation, an attacker with the old CA may have sent it commands since. So it
+        quarantines (sets aside) the records that the peer lacks, and serves again only once it has caught up. Raises
+        `LinkLost` or `HsmRefusal`.
         """
         sharing, records, source = self._sharing, [*response.rotations, *response.members], None
         try:

@@ -182,9 +182,10 @@ class RecordStore:
     # Writes.
 
     def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
-        """Returns the change, extended to delete those records withdrawn after a rotation that it makes obsolete.
+        """Returns `change`, extended to drop the quarantined records that it stores again, supersedes or deletes.
 
-        It does so if it stores them again, supersedes them or deletes them.
+        Records are quarantined (set aside) after a CA rotation for the officer to review. These no longer need a
+        review.
         """
         if not (change.set_aside or (change.records and self.set_aside)):
             return change
@@ -303,7 +304,7 @@ class RecordStore:
 
 
 def _material(key: Fact) -> tuple[bytes, bytes]:
-    """Identifies the key material of a `KEY` record, whichever member has signed it."""
+    """Returns a value that is equal for all records of the same key material, whichever members have signed them."""
     return key.name[:KEY_NAME_BYTES], key.content
 
 

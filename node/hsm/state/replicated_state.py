@@ -187,18 +187,19 @@ class ReplicatedState:
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether the CA rotations after generation `since` are certainly unfinished, and this member took part in all.
+        """Whether this member took part in every CA rotation after number `since`, and knows them to be unfinished.
 
-        A rotation is complete only once every member that took part has its `MASKING_GENERATION` record. Any other
-        member can't tell, so it makes no allowance for the retired CA or the retired masking keys.
+        A rotation finishes only once all members that took part have switched to its masking keys, so one that hasn't
+        switched knows that it is unfinished. Only then may it still rely on the old CA and masking keys. A member that
+        was absent can't tell, and gets False.
         """
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
         """Whether to accept records from a member whose CA is `ca_id`.
 
-        That must be the current CA, or one retired by an unfinished rotation in which both members took part. A trusted
-        member also keeps its records when it switches CAs.
+        That must be the current CA, or one retired by an unfinished rotation in which both members took part. A member
+        that fails this test must quarantine its unreplicated records when it switches to the current CA.
         """
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
@@ -207,9 +208,9 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """Whether this member may create keys.
+        """Whether this member may create keys: it uses the latest masking keys, or knows their rotation is ongoing.
 
-        It may not if they would be wrapped under retired masking keys, although the rotation may be complete.
+        Once a rotation may have finished, no new key may be wrapped under the old masking keys, which may be stolen.
         """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
@@ -253,7 +254,10 @@ class ReplicatedState:
         self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)
 
     async def use_masking_generation(self, generation: int) -> Fact:
-        """Has this generation of masking keys wrap new keys, unless a later one does. Returns the record to send."""
+        """Switches to the masking keys from rotation number `generation` for wrapping new keys. It never switches back.
+
+        Returns the record of the masking keys now in use, for the caller to replicate.
+        """
         record = self.sign(FactKind.MASKING_GENERATION, RECORD_NAME, version=generation)
         known = self.store.get(record.kind, record.name)
         if known is not None and known.version >= generation:
@@ -266,8 +270,9 @@ class ReplicatedState:
     async def learn(self, records: Sequence[Fact], *, sender: tuple[NodeId, bytes] | None = None) -> MergeResult:
         """Verifies and stores new records. Member records go first, because the others are verified against them.
 
-        `sender` is the member that sent them, and the id of its CA. Raises `HsmRefusal` if a retired CA may have
-        commanded it. A member that learns of its own removal raises `TokenError` if it fails to destroy its keys.
+        `sender` is the member that sent them, and the id of its CA. Raises `HsmRefusal` if that member missed a CA
+        rotation, so that its records can't be trusted. Raises `TokenError` if the records remove this member and it
+        fails to destroy its keys.
         """
         async with self.adoption_lock.merging():
             if sender is not None and not self.trusts(*sender):
@@ -306,10 +311,10 @@ class ReplicatedState:
     async def say(
         self, kind: FactKind, name: bytes, content: bytes, *, leap: int = 1, along_with: Sequence[Fact] = ()
     ) -> Fact:
-        """Signs and stores a new version of a record, as its origin. Raises `RecordRefused` or `TokenError`.
+        """Writes a new version of a replicated record, signed by this member. Raises `RecordRefused` or `TokenError`.
 
-        `leap` is the version increment. The record supersedes concurrent updates that have a smaller one.
-        `along_with` are restriction records for the same transaction.
+        The version number rises by `leap`, so the record wins over concurrent updates with a smaller increment.
+        `along_with` has signed records that revoke or restore permissions, to be stored in the same transaction.
         """
         known = self.store.get(kind, name)
         record = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
@@ -326,10 +331,10 @@ class ReplicatedState:
         return record
 
     async def release(self, records: Iterable[Fact]) -> None:
-        """Makes the hidden (withheld) KMIP objects among `records` visible. Call it once another member has them.
+        """Makes the new KMIP objects among `records` visible to clients. Call it once another member has a copy.
 
-        Their records get new sequence numbers, because the replication cursors of members in this AZ have passed the
-        old ones.
+        Until then they were also hidden from the members in this AZ, whose replication cursors have moved past them. So
+        the records get new sequence numbers.
         """
         withheld = [record for record in records if self.store.is_withheld(record)]
         if not withheld:
@@ -419,8 +424,8 @@ class ReplicatedState:
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
         """Creates a key, unless one with this name exists or was deleted. Raises `TokenError`.
 
-        With `is_additional`, adds this member's own material to an existing key, unless it has one under the current
-        masking key.
+        With `is_additional`, it adds a new version of key material to an existing key. A member generates at most one
+        version per key between two rotations of the masking keys.
         """
         async with self._changing_keys:
             name = key_record_name(key, self.me.node, self._token.masking_generation)
@@ -452,12 +457,18 @@ class ReplicatedState:
         return () if state is None else state.azs
 
     async def note_copies(self, records: Iterable[Fact], az: str) -> None:
-        """Records that a member in `az` has these keys on disk. The member that created them may be lost."""
+        """Notes that a member in `az` has the keys among `records` on disk.
+
+        Every member tracks which AZs have a key, because the member that created it may be lost.
+        """
         materials = [material_name(record) for record in records if record.kind is FactKind.KEY]
         await self.change_keys(materials, lambda _, old: replace(old, azs=tuple(sorted({*old.azs, az}))))
 
     def without_encryptions(self) -> list[bytes]:
-        """Lists the materials created before this node joined, for which it needs encryption budget from others."""
+        """Lists the key materials for which this node hasn't been allotted any part of the limit on encryptions.
+
+        They were created before it joined, so it must ask the other members for some of their allotment.
+        """
         spent = [material for material, state in self.store.keys.items() if not state.left and not state.used]
         return [material for material in spent if material not in self._decrypt_only]
 

@@ -56,12 +56,15 @@ class Permission(NamedTuple):
         return sign(FactKind.OBJECT, name, RestrictionFact(self.kind, self.name, until_s), version=version)
 
     def lifts(self, store: RecordStore, sign: Callable[..., Fact]) -> list[Fact]:
-        """Signs the records that grant the permission again, one for each known restriction, without storing them."""
+        """Signs, but doesn't store, records that restore this permission by cancelling each revocation in `store`."""
         return [sign(each.kind, each.name, each.content, version=each.version + 1) for each in self.in_force(store)]
 
 
 def restricted_name(record: Fact, kind: FactKind) -> bytes:
-    """Returns the name of the record of this kind whose permission `record` takes away or restores, or else b""."""
+    """Returns the name of the record whose permission `record` revokes or restores, such as access to a shared key.
+
+    Returns b"" if `record` does neither, or if its target isn't of this `kind`.
+    """
     restriction = content_of(record, RestrictionFact) if is_restriction(record) else None
     return restriction.name if restriction is not None and restriction.kind is kind else b""
 

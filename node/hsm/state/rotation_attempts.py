@@ -45,7 +45,7 @@ class RotationAttempts:
     async def admitting(self) -> AsyncIterator[None]:
         """Runs a block that stores a new member's record, or raises `HsmRefusal` if a CA rotation may be in progress.
 
-        A member that begins a rotation afterwards finds that record.
+        The block holds the lock that rotations take, so a rotation that begins later sees the new member.
         """
         async with self._lock:
             await self._settle()
@@ -54,9 +54,10 @@ class RotationAttempts:
 
     @asynccontextmanager
     async def attempting(self, chain: CaChain) -> AsyncIterator[None]:
-        """Announces a rotation to the members that take part, and runs the block that switches to its new CA.
+        """Announces a CA rotation to the members that take part, and then runs the block that switches to the new CA.
 
-        When it starts, the members that take part admit nobody, and this member has all their member records.
+        By the time the block starts, those members refuse joins, and this member has fetched their membership records.
+        So the rotation can't overlook a new member.
         """
         state, present = self._state, {*chain.rotations[-1].present} - {self._state.me.node}
         record = state.sign(FactKind.ROTATION_ATTEMPT, chain.id, RotationAttempt(chain.generation), version=OPEN)

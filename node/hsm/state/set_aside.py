@@ -1,8 +1,9 @@
-"""The updates that a member accepted under a retired CA, and withdrew (set aside) because its peers lack them.
+"""Manages the updates that a member has quarantined (set aside) after a CA rotation, because its peers lack them.
 
-The retired CA may have caused them. But they may also have been acknowledged: a removed member that still ran can have
-provided the second copy, and so can one that joined unknown to the rotation. So new keys are neither served nor
-destroyed until the officer decides. Other updates are undone, and listed so that the officer can repeat them.
+An attacker with the old CA may have made these updates. But they may also be genuine, and reported as successful: the
+required second copy may have been on a removed member that still ran, or on one that joined unknown to the rotation. So
+new keys are neither served nor destroyed until the officer decides. Other updates are undone, and listed so that the
+officer can repeat them.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -43,7 +44,10 @@ _UPDATES: Final = {
 
 
 def undecided_updates(state: ReplicatedState) -> list[str]:
-    """Describes each key that the officer must keep or discard, and then each update that was undone."""
+    """Describes the updates that this member quarantined after a CA rotation, one line each, for the officer.
+
+    Undone membership changes come first, then the keys to keep or discard, and then the other undone updates.
+    """
 
     def lookup(kind: FactKind, name: bytes) -> Fact | None:
         return state.store.set_aside.get((kind, name)) or state.store.get(kind, name)
@@ -60,7 +64,7 @@ def undecided_updates(state: ReplicatedState) -> list[str]:
 
 
 def undone_removals(state: ReplicatedState) -> Iterator[NodeId]:
-    """Yields the members that the last retired CA has removed, and that the rotation has brought back."""
+    """Yields the members that were removed under the previous CA, but reinstated by the CA rotation's member list."""
     for record in _undone_member_records(state):
         keys = {OFFICER: public_key_of(state.chain.rotations[-1].retired_ca)}
         if content_of(record, MemberFact).is_removed and _is_signed(record, state, keys.get):
@@ -78,9 +82,10 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 
 
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
-    """Keeps or destroys the keys that this member withdrew after a rotation. It must have all of its peers' records.
+    """Keeps or destroys the keys that this member quarantined after a CA rotation, and forgets the undone updates.
 
-    Raises `HsmRefusal` if some can't be kept at the moment, or `TokenError`.
+    Call it only once this member has caught up with its peers. Raises `HsmRefusal` if a key can't be kept at the
+    moment, or `TokenError`.
     """
     unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
@@ -94,7 +99,10 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
 
 
 def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
-    """Returns the records of the keys that `lookup` doesn't find, with the restrictions of any KMIP objects."""
+    """Returns those of `records` that hold keys which the store behind `lookup` lacks.
+
+    For KMIP keys it adds the separate records that restrict them, such as one that makes a key unextractable.
+    """
     keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}
     return [*(record for record in records if restricted_name(record, FactKind.OBJECT) in names), *keys]
@@ -120,7 +128,10 @@ def _is_signed(record: Fact, state: ReplicatedState, key_of: Callable[[str], byt
 
 
 def is_new_key(record: Fact, lookup: Lookup) -> bool:
-    """Whether a record is a key that a replica lacks, or the attributes without which such a key is invisible."""
+    """Whether a record holds a key or an object's attributes, and is absent from the store that `lookup` reads.
+
+    Attributes count because clients can't see an application key without them.
+    """
     is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
     return is_key and lookup(record.kind, record.name) is None
 

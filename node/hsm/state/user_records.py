@@ -1,7 +1,8 @@
-"""Reads a user's record together with the restrictions that override it (design.md, rule H1).
+"""Reads a user's record, and applies the separately recorded deletions and password resets that override it.
 
-The version of a user's record follows its member's clock, so it must not decide who can log in. A deletion therefore
-has a restriction record. So has each reset by the officer, which also lifts the resets that it has seen.
+Of two concurrent versions of a user's record, the one with the later timestamp wins, so a member with a fast clock
+could undo a deletion or a reset. Each of those therefore also writes a *restriction* record, which no version of the
+user's record overrides (design.md, rule H1). A reset cancels the restrictions of the earlier resets that it knows of.
 """
 
 from typing import Final, TypeVar
@@ -44,6 +45,9 @@ def account_permission(name: str, user: UserFact) -> Permission:
 
 
 def password_permission(name: str, user: UserFact) -> Permission:
-    """Returns the permission that a password reset takes away: logging in with any other password."""
+    """Returns the handle under which the officer's resets of this user's password are recorded.
+
+    Each reset is stored as revoking a permission: that of logging in with any other password.
+    """
     account = account_permission(name, user)
     return Permission(account.kind, account.name, f"password{account.detail}")
