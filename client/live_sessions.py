@@ -25,6 +25,8 @@ class LiveSessions:
     def __init__(self, partition: str, account: str, sessions: Sequence[RoleSession], left_out: str = "") -> None:
         self.partition, self.account, self.all = partition, account, sessions
         self.left_out = (f"{_UNCHECKED}: {left_out}",) if left_out else ()
+        if any(session.earlier_callers is None for session in sessions):
+            self.left_out = ("the roles through which live sessions were chained: a node runs a release before 0.5.0",)
         self._by_role: defaultdict[str, list[RoleSession]] = defaultdict(list)
         for session in sessions:
             self._by_role[session.role_name].append(session)
@@ -56,7 +58,7 @@ class LiveSessions:
         held: defaultdict[Entry, list[RoleSession]] = defaultdict(list)
         for session in self._by_role.get(role.role_name, ()) if role.role_name else ():
             if role.type != "session" or role.principal == self.arn_of(session):
-                for holder in {self.starter(session), *map(self._entry, session.earlier_callers)}:
+                for holder in {self.starter(session), *map(self._entry, session.earlier_callers or ())}:
                     held[holder].append(session)
         return {holder: _holding(held[holder]) for holder in sorted(held)}
 

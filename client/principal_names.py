@@ -56,7 +56,8 @@ async def resolve_principal(
 
     matching = list(filter(selector(name, own_account=sessions.account), entries))
     if (account := _ACCOUNT.fullmatch(name)) and account[1] != sessions.account:
-        return Selection(set(matching), [f"account {account[1]}, whose own policies can't be read"])
+        its_entries = {entry for entry in entries if account_of(entry) == account[1]}
+        return Selection({*its_entries, "*"}, [f"account {account[1]}, whose own policies can't be read"])
     if named := [entry for entry in matching if entry != "*" or name == "*"]:
         select(_listed(named), named)
     if live := [
@@ -71,7 +72,8 @@ async def resolve_principal(
     ]
     if started or subject != name or any(f'"{subject}"' in text for text in trust_conditions):
         # Its roles too: a session that it has chained through another account names only those.
-        tokens = (entry for entry in entries if entry.startswith(WEB_IDENTITY) and subject in entry)
+        # A subject that has no session may be mistyped, so then all holders of tokens are shown.
+        tokens = (entry for entry in entries if entry.startswith(WEB_IDENTITY) and (subject in entry or not started))
         providers = (entry for entry in entries if ":oidc-provider/" in entry)
         meaning = "a token's subject, which has a provider's access only if it meets the conditions"
         select(meaning, (*tokens, *providers, *map(sessions.arn_of, started)))
@@ -90,6 +92,11 @@ async def resolve_principal(
     if not selection.meanings:
         unchecked = "".join(f" Not checked: {text}." for text in (*selection.left_out, *sessions.left_out))
         raise ValidationException(f"{name!r} names no known principal. {_KINDS_TEXT}{unchecked}")
+    if others := sorted({account_of(each) for each in entries if ":user/" not in each} - {"", sessions.account}):
+        selection.left_out.append(
+            f"whether {name!r} also names a principal of account {_listed(others)}, or has a session of a role there. "
+            "Only that account can tell; give its number to see its access"
+        )
     selection.entries.add("*")
     return selection
 

@@ -16,12 +16,13 @@ from typing import Any, Final
 import anyio
 from msgspec.structs import replace
 
+from keycluster.client.access_paths import account_of
 from keycluster.client.access_reports import direction
 from keycluster.client.key_client import KeyClient
 from keycluster.client.trail_search import search_trail
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import AccessDecision, ActionAccess
-from keycluster.cluster.wire.errors import KmsError, MalformedPolicyDocumentException
+from keycluster.cluster.wire.errors import KmsError, MalformedPolicyDocumentException, UnsupportedOperationException
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 from keycluster.cluster.wire.trail import CallerEvents, LookupEventsRequest, TrailEvent
 
@@ -73,6 +74,8 @@ class RecentCalls(Shape, frozen=True, kw_only=True):
     affected: tuple[AffectedCalls, ...] = ()
     unavailable: str | None = None
     """The reason why the audit trail couldn't be searched."""
+    completeness: str = ""
+    """Says up to when the nodes had delivered their audit records. Later calls weren't checked."""
 
 
 @dataclass(slots=True)
@@ -120,7 +123,14 @@ async def calls_after_alias_move(
             for was, will in zip(before, after, strict=True)
         ]
 
-    checks = {new_arn: partial(compare, new_arn, _USES), old_arn: partial(compare, old_arn, _OF_OLD_DATA)}
+    async def on_new_key(calls: list[access.RecordedCall]) -> list[ActionAccess]:
+        """Another account's hidden policies may name the old key, so its calls are never certain to keep working."""
+        results = zip(calls, await compare(new_arn, _USES, calls), strict=True)
+        return [
+            each if call.account == account_of(new_arn) else replace(each, is_unchanged=False) for call, each in results
+        ]
+
+    checks: dict[str, _Decide] = {new_arn: on_new_key, old_arn: partial(compare, old_arn, _OF_OLD_DATA)}
     return await _checked(client, old_arn, checks, seconds, actions=_USES)
 
 
@@ -158,6 +168,7 @@ async def _checked(
         since=found.last.searched_until or found.last.trail_start or start,
         omissions=tuple(omissions),
         affected=tuple(affected),
+        completeness=found.completeness,
     )
 
 
@@ -218,6 +229,8 @@ async def _decide(
         )
         if response.error is not None:
             raise MalformedPolicyDocumentException(response.error.message)
+        if (with_alias or without_alias) and not response.assumes_aliases:
+            raise UnsupportedOperationException("a node runs a release before 0.5.0")
         decided += response.calls
     return decided
 

@@ -641,7 +641,7 @@ SESSION_ORIGINS: Final = Feature(
 DELIVERY_REPORTS: Final = Feature(
     since=5,
     summary="Nodes report up to when their audit records are delivered, so that a search can say how complete it is.",
-    details="command 88, and the last four fields of a row in table 65",
+    details="command 88, and the last five fields of a row in table 65",
 )
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}

@@ -157,6 +157,7 @@ class NodeServices:
             consensus=consensus,
             journal=self._changes.journal,
             segments=self.delivery.undelivered,
+            losses=lambda: self.delivery.losses,
             every_s=config.audit.deliver_seconds,
         )
         self._guard = SpoolMonitor(node=config.node, consensus=consensus, room=server.room)

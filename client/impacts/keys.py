@@ -126,8 +126,8 @@ async def change_alias(client: KeyClient, alias: str, *, to: str | None, checks_
             if metadata and metadata.arn and new and new.arn:
                 calls = await calls_after_alias_move(client, alias, old_arn=metadata.arn, new_arn=new.arn)
             if calls.unavailable is None:
-                checked = f"The audit trail's recent uses of the old key ({calls.checked:,}) were checked."
-                effect = " ".join((effect, checked, *calls.omissions))
+                checked = f"Recent uses of the old key ({calls.checked:,}) were checked, without session policies."
+                effect = " ".join((effect, checked, *calls.omissions, calls.completeness))
             risks += tuple(_denied_callers(calls, old_arn=metadata.arn if metadata else None))
     return Impact(
         target=f"{alias}, which names key {key}" if key else alias,
@@ -152,7 +152,9 @@ def _denied_callers(calls: RecentCalls, *, old_arn: str | None) -> Iterator[str]
     warnings = set()
     for each in calls.affected:
         verb = "would" if each.decision.access == DENIED else "might"
-        key = "the old key, once it lacks the alias" if each.key_arn == old_arn else "the new key"
+        key = "the new key, if it names the alias or reads new data"
+        if each.key_arn == old_arn:
+            key = "the old key, once that lacks the alias"
         warnings.add(f"{each.principal} {verb} be denied {each.action} on {key}.")
     yield from sorted(warnings)[:CALLERS_SHOWN_MAX]
     if len(warnings) > CALLERS_SHOWN_MAX:

@@ -275,6 +275,8 @@ class PreviewKeyPolicyResponse(Shape, frozen=True, kw_only=True):
     """The decisions that would change, paginated like `GetKeyAccessResponse.principals`."""
     calls: tuple[ActionAccess, ...] = ()
     """The decisions for the first of the request's `calls`, at least one. Send the others again."""
+    assumes_aliases: bool = False
+    """Whether `with_alias` or `without_alias` was applied. A node before release 0.5.0 ignores them."""
     next_marker: str | None = None
 
 
@@ -437,8 +439,9 @@ class RoleSession(Shape, frozen=True, kw_only=True):
     issuer and subject. Absent for sessions from release 0.2.0."""
     source_access_key_id: str | None = None
     """The long-term access key that the caller used, if it is a user of this account."""
-    earlier_callers: tuple[str, ...] = ()
-    """The ARNs of this account's other users and roles whose credentials led to the session."""
+    earlier_callers: tuple[str, ...] | None = None
+    """The ARNs of this account's other users and roles whose credentials led to the session. Absent from a node
+    before release 0.5.0."""
 
 
 class ListRoleSessionsResponse(Shape, frozen=True, kw_only=True):

@@ -49,10 +49,10 @@ WAIT_S_MIN: Final = 0.001
 SETTLED_S_MAX: Final = 3.0
 READ_BYTES: Final = 256 << 10
 """The size of the slices in which the log is read, because reading blocks the event loop."""
-QUIET_TABLES: Final = frozenset({Table.CLOCK, Table.ARCHIVE})
+QUIET_TABLES: Final = frozenset({Table.CLOCK, Table.ARCHIVE, Table.AUDIT_SPOOLS})
 """The tables whose writes alone don't cause a new segment.
 
-Otherwise each clock tick would, and so would recording the previous segment.
+Otherwise each clock tick and each report of audit deliveries would, and so would recording the previous segment.
 """
 
 log = structlog.get_logger(__name__)

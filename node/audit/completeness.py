@@ -9,7 +9,7 @@ from keycluster.cluster.schema.region.clock import load_clock, load_correction
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
-from keycluster.node.audit.gaps import Gap, late_node, lost_node, restore
+from keycluster.node.audit.gaps import Gap, damaged_spool, late_node, lost_node, restore
 from keycluster.node.audit.lookup_messages import Completeness
 from keycluster.node.config import DELIVER_SECONDS_DEFAULT
 
@@ -25,6 +25,8 @@ def completeness(state: StateReader, region: RegionRecord, now: ClusterTime) -> 
     for member in members:
         spool = load_spool(state, member.node)
         until = min(now, delivered_until(state, member.node) or _corrected(state, member.admitted)) // SECOND
+        if spool.damaged is not None:
+            gaps.append(damaged_spool(member.node, *(time // SECOND for time in spool.damaged)))
         if spool.is_drained or member.state is MemberState.JOINING:
             continue
         if member.state is MemberState.REMOVED:

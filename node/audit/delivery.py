@@ -132,6 +132,8 @@ class Delivery:
         self._store = store
         self._disk = disk
         self._helpers = helpers
+        self.losses = 0
+        """The number of times that this process has found damaged records in a spool."""
         self._announce = announce
         self._every_s = every_s
         self._turn = trio.Lock()
@@ -339,6 +341,7 @@ class Delivery:
             if packed.damaged_bytes:
                 name = segment_name(question.incarnation, question.segment)
                 log.warning("audit records are lost", segment=name, bytes=packed.damaged_bytes)
+                self.losses += 1
             return packed
         raise _SegmentBlocked(f"packing them takes more than {PACKING_S_MAX:.0f} s")
 

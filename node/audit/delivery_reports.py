@@ -47,12 +47,20 @@ class DeliveryReporter:
     """The actor that proposes this node's `ReportDelivery`, about twice per delivery interval at most."""
 
     def __init__(
-        self, *, node: NodeId, consensus: Consensus, journal: ListItems, segments: ListItems, every_s: float
+        self,
+        *,
+        node: NodeId,
+        consensus: Consensus,
+        journal: ListItems,
+        segments: ListItems,
+        losses: Callable[[], int],
+        every_s: float,
     ) -> None:
         self._node = node
         self._consensus = consensus
         self._journal, self._segments = journal, segments
         self._every_s = every_s
+        self._losses, self._reported_losses = losses, 0
         self._era, self._recorded, self._delivered = 0, _Watermark(), _Watermark()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -61,7 +69,10 @@ class DeliveryReporter:
             await trio.sleep(POLL_S)
             with suppress(OSError):  # Delivery reports an unreadable spool.
                 if (report := await self.poll()) is not None:
+                    losses = self._losses()
                     await carry_out(self._consensus, self._node, report)
+                    if load_spool(self._consensus.view, self._node).delivered_until == report.until:
+                        self._reported_losses = losses
 
     async def poll(self) -> ReportDelivery | None:
         """Returns a report if one is due. Raises OSError."""
@@ -76,5 +87,6 @@ class DeliveryReporter:
         last = load_spool(consensus.view, self._node)
         is_due = last.era != self._era or until - last.delivered_until >= self._every_s * SECOND / 2
         if until and is_due and region_version(consensus.view) >= features.DELIVERY_REPORTS.since:
-            return ReportDelivery(self._node, ClusterTime(until), self._era, math.ceil(self._every_s))
+            has_losses = self._losses() > self._reported_losses
+            return ReportDelivery(self._node, ClusterTime(until), self._era, math.ceil(self._every_s), has_losses)
         return None

@@ -31,6 +31,11 @@ def lost_node(node: str, delivered_until: int, removed_by: int) -> Gap:
     return Gap(delivered_until, removed_by, text)
 
 
+def damaged_spool(node: str, first: int, last: int) -> Gap:
+    text = f"Some calls at node {node} before {_utc(last)} are missing: their audit records were damaged on its disk."
+    return Gap(first, last, text)
+
+
 def restore(restored_at: int) -> Gap:
     text = (
         f"Calls before {_utc(restored_at)} may be missing: the region was then restored to an earlier state, without "

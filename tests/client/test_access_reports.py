@@ -344,3 +344,13 @@ def test_sessions_that_outlast_their_trust_are_listed_under_each_name(region):
     for role in ("reader", "pod"):
         region.change(RevokeRoleSessions(role, ""))
     assert cleared() == names
+
+
+def test_no_name_clears_a_partner_that_has_access(region):
+    partner, client = region.user("export", allow("*"), account=OTHER_ACCOUNT), RegionClient(region)
+    region.user("export-viewer")
+    key = region.key(ADMIN, allow("kms:Decrypt", partner.principal))
+    for name in (OTHER_ROOT, partner.principal + "s"):
+        assert decrypting(client.run(key_access, key, principal_filter=name).principals) == {partner.principal}
+    key = region.key(ADMIN, allow("kms:Decrypt", OTHER_ROOT))
+    assert OTHER_ACCOUNT in client.run(key_access, key, principal_filter="user/export").left_out[0]

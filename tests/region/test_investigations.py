@@ -52,9 +52,9 @@ async def check_reports(tenants, chain):
         except ValidationException:
             assert name in chain.unique_ids
             continue
-        # The owner can't list the sessions of a partner's role.
-        is_excused = chain.account not in (tenants.account, name) and "another account" in report.not_covered
-        assert report.principals or report.paths or is_excused, f"{name} is cleared, in {chain}"
+        # The owner can't list the sessions of a partner's role, so the report must name that account as not checked.
+        is_unchecked = chain.account != tenants.account and any(chain.account in text for text in report.left_out)
+        assert report.principals or report.paths or is_unchecked, f"{name} is cleared, in {chain}"
 
 
 async def a_round(tenants, region, random, paused):

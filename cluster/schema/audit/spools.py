@@ -23,6 +23,7 @@ class SpoolRecord(Record, frozen=True):
     era: Annotated[int, Since(5)] = 0
     deliver_seconds: Annotated[int, Since(5)] = 0
     lost_at: Annotated[ClusterTime, Since(5)] = ClusterTime(0)  # The time at which the node was removed undrained.
+    damaged: Annotated[tuple[int, int] | None, Since(5)] = None  # The period that covers all losses to a damaged spool.
 
 
 class IncidentKind(IntEnum):
@@ -73,6 +74,7 @@ class ReportDelivery(Body, frozen=True, tag=88):
     until: ClusterTime
     era: int  # The era of cluster time in which the node measured `until`.
     deliver_seconds: int  # The node's setting, which determines when its next report is overdue.
+    has_losses: bool = False  # Whether it has found damaged records in its spool since its last report.
 
 
 def load_spool(state: StateReader, node: NodeId) -> SpoolRecord:

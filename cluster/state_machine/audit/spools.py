@@ -40,13 +40,16 @@ def report_spool(transition: Transition, body: ReportSpool) -> None:
 def report_delivery(transition: Transition, body: ReportDelivery) -> None:
     if not all(0 <= number <= TIME_MAX for number in (body.until, body.era, body.deliver_seconds)):
         raise ValidationException("The command's delivery report is malformed")
-    until = min(body.until, transition.now)
+    until, last = min(body.until, transition.now), load_spool(transition.state, body.node)
+    if body.has_losses:
+        times = *(last.damaged or ()), last.delivered_until, transition.now
+        _update_spool(transition.state, body.node, damaged=(min(times), max(times)))
     _update_spool(
         transition.state, body.node, delivered_until=until, era=body.era, deliver_seconds=body.deliver_seconds
     )
 
 
-def _update_spool(state: StateWriter, node: NodeId, **fields: int) -> None:
+def _update_spool(state: StateWriter, node: NodeId, **fields: object) -> None:
     member = load_member(state, node)
     if member is None or member.state is MemberState.REMOVED:
         raise NotFoundException(f"There is no node {node}")

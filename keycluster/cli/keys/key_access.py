@@ -189,6 +189,7 @@ def _calls(calls: "RecentCalls") -> Iterator[str]:
     found = f"{calls.checked:,} checked" if calls.checked else "none in the delivered audit trail"
     yield f"recent calls: {found} since {when(calls.since)}, {count:,} affected"
     yield from (f"  incomplete: {omission}" for omission in calls.omissions)
+    yield f"  {calls.completeness}"
     for one in calls.affected:
         verb = "would" if one.decision.access == "denied" else "might"
         last = when(one.last_time) + ("; that one would be" if verb == "might" and one.is_last_denied else "")

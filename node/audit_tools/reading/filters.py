@@ -120,6 +120,8 @@ def caller_named(text: str) -> CallerFilter:
         return CallerFilter(account, (principal,), word=found[2])
     if _SESSION.fullmatch(name):
         return CallerFilter(account, (name,), word=name)
+    if arn is None and name.startswith(("system:serviceaccount:", "repo:")):  # The subjects of pods and of GitHub jobs.
+        name = f"web-identity/{name}"
     if arn is None and name.startswith("web-identity/") and not name.endswith("/"):
         return CallerFilter(principals=(name,), word="webidentityuser")
     is_cut_off = name.isdigit() or (text.startswith(("AKIA", "ASIA")) and not ACCESS_KEY_ID.fullmatch(name))

@@ -37,6 +37,9 @@ UNKNOWN_CALLER_TEXT: Final = (
     "No searched account is known to have this caller. If it is another account's, its calls are missing, because "
     "their records here have no name or access key. Search for that account's id."
 )
+UNSEEN_CALLER_TEXT: Final = (
+    "This caller wasn't seen, so its name may be mistyped or cut short. Search for it without other filters to check."
+)
 INACTIVE_KEY_TEXT: Final = (
     "Attempts with an access key after its deactivation, deletion or expiry aren't attributed to it. They are only "
     "counted, in the operators' trail."
@@ -97,6 +100,9 @@ class ExtendedQuery:
         is_named = any(name.startswith(("user/", "assumed-role/")) for name in caller.principals)
         if is_named and not caller.account and not self.is_caller_known:
             self.omissions.append(UNKNOWN_CALLER_TEXT)
+        is_subject = any(name.startswith("web-identity/") for name in caller.principals)
+        if (is_subject or (is_named and caller.account in accounts)) and not self.is_caller_known:
+            self.notes.append(UNSEEN_CALLER_TEXT)
         if caller.access_key_id.startswith(("akia", "asia")) and not (self.query.succeeded or self.was_always_valid):
             self.notes.append(INACTIVE_KEY_TEXT)
         may_deactivate = not self.query.operation or "DeactivateAccessKey" in operations_named(self.query.operation)

@@ -50,6 +50,15 @@ def test_a_silent_node_limits_the_search_and_then_is_overdue():
     assert region.search(end_time=last - 1)[1] == ""
 
 
+def test_records_that_were_damaged_in_a_spool_leave_a_gap():
+    region = TwoNodes()
+    before, found = region.later(10, A, B), region.later(10)
+    region.ok(ReportDelivery(B, region.clock.time, region.clock.era, 10, True), caller=region.region_speaks)
+    region.later(10, A, B)
+    assert "were damaged" in region.search()[1]
+    assert region.search(end_time=before - 1)[1] == region.search(start_time=found + 2)[1] == ""
+
+
 def test_a_node_that_stopped_cleanly_limits_nothing():
     region = TwoNodes()
     region.ok(ReportSpool(B, True), caller=region.region_speaks)
@@ -96,7 +105,9 @@ def test_a_report_waits_for_every_segment_and_every_unrecorded_write():
     async def segments():
         return queued["segments"]
 
-    reporter = DeliveryReporter(node=A, consensus=consensus, journal=journal, segments=segments, every_s=10)
+    reporter = DeliveryReporter(
+        node=A, consensus=consensus, journal=journal, segments=segments, losses=lambda: 0, every_s=10
+    )
     for now, in_journal, in_spool, expected in (
         (102, "", "a", None),  # Left by an earlier run.
         (112, "", "", 110),

@@ -146,7 +146,11 @@ def _load_preview(
         analysis = PageAnalysis()
         old = KeyAnalysis(region, key, policy, analysis.work, hides_tags=hides_tags)
         new = KeyAnalysis(region, proposed, compile_policy(document, dict(names)), analysis.work, hides_tags=hides_tags)
-        response = replace(empty, locks_out_caller=locks_out(new.policy))
+        response = replace(
+            empty,
+            locks_out_caller=locks_out(new.policy),
+            assumes_aliases=bool(request.with_alias or request.without_alias),
+        )
         if request.calls is not None:
             return replace(response, calls=analysis.calls(calls, old=old, new=new)), None
         changes, cursor = analysis.page(page, partial(_changes, old=old, new=new))
