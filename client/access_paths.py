@@ -138,10 +138,6 @@ class RoleGraph:
             )
 
 
-def account_of(arn: str) -> str:
-    return "".join(arn.split(":", 5)[4:5])
-
-
 def extend(principals: list[PrincipalAccess], page: Iterable[PrincipalAccess]) -> None:
     """Appends a page, and joins the entries of a principal that continues on it."""
     for entry in page:

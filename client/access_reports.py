@@ -10,13 +10,14 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from keycluster.client.access_paths import AccessPath, RoleGraph, account_of, extend
+from keycluster.client.access_paths import AccessPath, RoleGraph, extend
 from keycluster.client.key_client import KeyClient
 from keycluster.client.live_sessions import LiveSessions
 from keycluster.client.principal_names import Selection, resolve_principal
 from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.shape import Shape
 

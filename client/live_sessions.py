@@ -8,6 +8,7 @@ from typing import Final, Self
 from keycluster.client.key_client import KeyClient
 from keycluster.client.role_chains import Entry
 from keycluster.cluster.wire.access import CONDITIONAL, AccessDecision, RoleSession
+from keycluster.cluster.wire.arn import Arn, account_of
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     UnknownOperationException,
@@ -34,7 +35,7 @@ class LiveSessions:
     @classmethod
     async def load(cls, client: KeyClient, own_arn: str) -> Self:
         """Reads all sessions. `own_arn` is that of any resource of the caller's account."""
-        _, partition, _, _, account, _ = own_arn.split(":", 5)
+        partition, _, _, account, _ = Arn.of(own_arn)
         try:
             pages = client.paginate(client.list_role_sessions)
             return cls(partition, account, [session async for page in pages for session in page.sessions])
@@ -65,9 +66,9 @@ class LiveSessions:
     def _entry(self, name: str) -> Entry:
         if name.isdigit():
             return Entry(f"arn:{self.partition}:iam::{name}:root", "account")
-        if not name.startswith(f"arn:{self.partition}:") or name.split(":")[4:5] != [self.account]:
+        if account_of(name) != self.account:
             return Entry(WEB_IDENTITY + name, "token")
-        kind = name.split(":", 5)[-1].partition("/")[0]
+        kind = Arn.of(name).kind
         return Entry(name, "session" if kind == "assumed-role" else kind)
 
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from keycluster.client.access_paths import account_of
 from keycluster.client.key_client import KeyClient
 from keycluster.client.live_sessions import WEB_IDENTITY, LiveSessions
+from keycluster.cluster.wire.arn import account_of, resource_of
 from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityException, ValidationException
 
 NAMED_MAX: Final = 5
@@ -143,7 +143,7 @@ def selector(text: str, *, own_account: str) -> Callable[[str], bool]:
 def _identity(name: str) -> tuple[str, str, str]:
     """Returns the account, kind and name in an ARN or its last part. A session counts as its role."""
     name = name.lower()
-    account, resource = (account_of(name), name.split(":", 5)[-1]) if name.startswith("arn:") else ("", name)
+    account, resource = account_of(name), resource_of(name)
     kind, _, path = resource.partition("/")
     if kind == "assumed-role":
         return account, "role", path.partition("/")[0]

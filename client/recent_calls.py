@@ -16,12 +16,12 @@ from typing import Any, Final
 import anyio
 from msgspec.structs import replace
 
-from keycluster.client.access_paths import account_of
 from keycluster.client.access_reports import direction
 from keycluster.client.key_client import KeyClient
 from keycluster.client.trail_search import search_trail
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import AccessDecision, ActionAccess
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import KmsError, MalformedPolicyDocumentException, UnsupportedOperationException
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 from keycluster.cluster.wire.trail import CallerEvents, LookupEventsRequest, TrailEvent

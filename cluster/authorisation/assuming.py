@@ -13,6 +13,7 @@ from keycluster.cluster.policies.condition_keys import fold, fold_host
 from keycluster.cluster.policies.principal_element import issuer
 from keycluster.cluster.schema.iam.identities import RoleRecord
 from keycluster.cluster.schema.iam.sessions import SessionTermsRecord
+from keycluster.cluster.wire.arn import Arn
 
 TAG_SESSION: Final = "sts:TagSession"
 
@@ -42,7 +43,7 @@ def decide_on_role(
     If the session would have tags, `sts:TagSession` must be allowed as well, and its denial is returned if it isn't.
     `version` is the region's.
     """
-    account = arn.split(":", 5)[4]
+    account = Arn.of(arn, any_prefix=True).account
     question = subject.request(action, arn, account, context)
     if role is None:
         return question, Decision(False, Reason.NO_RESOURCE_POLICY)

@@ -40,6 +40,7 @@ from keycluster.cluster.schema.multi_region.replicas import ReplicateKey, Update
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
+from keycluster.cluster.wire.arn import Arn
 
 Values = Mapping[tuple[str, str], tuple[str, ...]]
 """Condition values, keyed by the condition key's name and its case-folded suffix: `("aws:RequestTag", "team")`."""
@@ -146,7 +147,7 @@ def _token_of(sender: Sender) -> WebIdentity | None:
 
 def _federated_provider(sender: Sender, _part: str) -> tuple[str, ...]:
     token, caller = _token_of(sender), sender.caller
-    return () if token is None else (issuer_arn(caller.principal.split(":")[1], caller.account, token.issuer),)
+    return () if token is None else (issuer_arn(Arn.of(caller.principal).partition, caller.account, token.issuer),)
 
 
 def _session_claim(claim: str, sender: Sender, _part: str) -> tuple[str, ...]:

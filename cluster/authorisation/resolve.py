@@ -24,6 +24,7 @@ from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import InvalidArnException, NotFoundException
 
 UUID_PATTERN: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", re.ASCII)
@@ -71,10 +72,9 @@ def parse_reference(text: str, caller: Caller, region: RegionRecord, *, aliases:
 
 
 def _parse_arn(text: str, region: RegionRecord) -> Reference:
-    parts = text.split(":", 5)
-    if len(parts) != 6:
+    if (arn := Arn.parse(text)) is None:
         raise InvalidArnException(f"Invalid arn {text}")
-    _, partition, service, place, account, resource = parts
+    partition, service, place, account, resource = arn
     if partition != region.partition or service != "kms" or ACCOUNT_PATTERN.fullmatch(account) is None:
         raise InvalidArnException(f"Invalid arn {text}")
     if place != region.region:

@@ -5,6 +5,7 @@ from typing import Final
 
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN
 from keycluster.cluster.schema.iam.identities import NAME_CHARACTERS_MAX, PATH_CHARACTERS_MAX
+from keycluster.cluster.wire.arn import Arn
 
 _KEY: Final = rf"kms:[^:]{{1,64}}:[0-9]{{12}}:key/(?:{UUID_PATTERN.pattern}|{MULTI_REGION_PATTERN.pattern})"
 _PATH: Final = rf"/(?:[!-~]{{1,{PATH_CHARACTERS_MAX}}}/)?"
@@ -19,9 +20,4 @@ def is_resource(text: str) -> bool:
 
 def is_role(text: str) -> bool:
     """Whether the string is a well-formed ARN of a role."""
-    return ":iam:" in text and is_resource(text) and text.split(":", 3)[2] == "iam"
-
-
-def owner_of(arn: str) -> str:
-    """Returns the account id in an ARN, or "" if the string has none."""
-    return "".join(arn.split(":", 5)[4:5])
+    return ":iam:" in text and is_resource(text) and Arn.of(text).service == "iam"

@@ -11,6 +11,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from keycluster.cluster.wire.arn import Arn
+
 EVERYBODY = "*"
 LINKED_PATH: Final = "/aws-service-role/"
 """The path prefix of service-linked roles, which is followed by the service principal. CreateRole rejects it
@@ -59,7 +61,7 @@ def root(account: str, partition: str = "aws") -> Principal:
 
 def user(arn: str, unique_id: str) -> Principal:
     """Returns the principal of a user, from `arn:aws:iam::ACCOUNT:user/PATH/NAME` and its unique id (`AIDA…`)."""
-    account = arn.split(":", 5)[4]
+    account = Arn.of(arn).account
     name = arn.rpartition("/")[2]
     itself = (EVERYBODY, unique_id)
     return Principal(account, arn, arn, unique_id, name, "User", itself, (*itself, account))
@@ -67,7 +69,7 @@ def user(arn: str, unique_id: str) -> Principal:
 
 def session(role_arn: str, unique_id: str, name: str) -> Principal:
     """Returns the principal of a role session, from the role's ARN and unique id (`AROA…`) and the session's name."""
-    _, partition, _, _, account, path = role_arn.split(":", 5)
+    partition, _, _, account, path = Arn.of(role_arn)
     role = path.rpartition("/")[2]
     arn = f"arn:{partition}:sts::{account}:assumed-role/{role}/{name}"
     user_id = f"{unique_id}:{name}"

@@ -69,12 +69,6 @@ def size(count: float | None) -> str:
     return f"{count:,.1f} TiB"
 
 
-def resource(arn: str) -> str:
-    """Shortens an ARN to its last part, such as `user/alice`. Returns any other string unchanged."""
-    parts = arn.split(":", 5)
-    return parts[5] if len(parts) == 6 and parts[0] == "arn" else arn
-
-
 def pretty_json(value: object) -> str:
     """Indents a JSON document, or a value as JSON. A string that isn't JSON is returned unchanged."""
     if not isinstance(value, str):

@@ -7,10 +7,10 @@ from typing import Final
 
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.access import SimulateAccessResponse
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.operations import KeyMetadata
 from keycluster.console.drafts import Done
 from keycluster.console.failures import Failure, attempt
-from keycluster.console.formatting import resource
 from keycluster.console.page import Page
 
 _SYMMETRIC: Final = ("Encrypt", "Decrypt", "GenerateDataKey", "GenerateDataKeyWithoutPlaintext")
@@ -58,7 +58,7 @@ class GivenAccess:
             problems.append(f"The key's state and usage couldn't be checked: {key_failure.message}")
         if problems:
             return replace(done, warning=" ".join([*problems, done.warning]).strip())
-        names, verb = ", ".join(map(resource, self.principals)), "has" if len(self.principals) == 1 else "have"
+        names, verb = ", ".join(map(resource_of, self.principals)), "has" if len(self.principals) == 1 else "have"
         return replace(done, text=f"{done.text} Checked: {names} {verb} this access.")
 
     async def _denials(self) -> tuple[dict[tuple[str, str], SimulateAccessResponse], Failure | None]:
@@ -102,5 +102,5 @@ def _explained(denials: Mapping[tuple[str, str], SimulateAccessResponse], verb: 
     for (principal, action), denial in denials.items():
         at = denial.statement
         place = f" (statement {at.number} of {at.policy_type} {at.policy_name}".rstrip() + ")" if at else ""
-        by_reason.setdefault((resource(principal), denial.reason + place), []).append(action)
+        by_reason.setdefault((resource_of(principal), denial.reason + place), []).append(action)
     return [f"{name} {verb} {', '.join(actions)}: {reason}." for (name, reason), actions in by_reason.items()]

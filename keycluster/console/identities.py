@@ -9,7 +9,8 @@ from keycluster.client import errors
 from keycluster.client.command_lines import command
 from keycluster.client.impacts import Impact
 from keycluster.client.last_use import if_allowed
-from keycluster.console.formatting import resource, url
+from keycluster.cluster.wire.arn import Arn, resource_of
+from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page
 
@@ -53,7 +54,7 @@ class Holder:
     @property
     def is_caller(self) -> bool:
         """Whether the logged-in user is this user, or has a session of this role."""
-        kind, *names = resource(self.page.caller.arn).split("/")
+        kind, *names = resource_of(self.page.caller.arn).split("/")
         if kind == "assumed-role":
             return (self.kind, self.name.lower()) == ("role", names[0].lower())
         return kind == self.kind == "user" and self.name.lower() == names[-1].lower()
@@ -76,7 +77,7 @@ def kind_of(page: Page) -> str:
 
 def partition_of(page: Page) -> str:
     """An operator's key with a limited scope has no ARN. It may not call IAM either."""
-    return page.caller.arn.split(":")[1] if page.caller.account else "aws"
+    return Arn.of(page.caller.arn).partition if page.caller.account else "aws"
 
 
 def iam_arn(page: Page, name: str, default_kind: str) -> str:
@@ -89,7 +90,7 @@ def iam_arn(page: Page, name: str, default_kind: str) -> str:
 
 def outside_risks(page: Page, principal: str) -> tuple[str, ...]:
     """Returns a warning if a principal's ARN is not in the user's account."""
-    is_own = principal.split(":")[4:5] == [page.caller.account]
+    is_own = (arn := Arn.parse(principal)) and arn.account == page.caller.account
     return () if is_own else (f"{principal} is outside this account.",)
 
 

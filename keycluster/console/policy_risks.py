@@ -13,6 +13,7 @@ from keycluster.cluster.policies.budget import SERVING, UNLIMITED, Meter
 from keycluster.cluster.policies.document import Statement
 from keycluster.cluster.policies.key_warnings import issuers_to_check, key_warnings
 from keycluster.cluster.wire.access import CheckSessionClaimsResponse
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import KmsError
 
 _RISKS: Final = {
@@ -56,7 +57,7 @@ def trust_policy_risks(text: str, account: str) -> tuple[str, ...]:
         if statement["Effect"] == "Allow":
             principal = statement.get("Principal", "*")
             trusted += _listed(principal.get("AWS", []) if isinstance(principal, dict) else principal)
-    outside = (each for each in dict.fromkeys(trusted) if account not in (each, *each.split(":")[4:5]))
+    outside = (each for each in dict.fromkeys(trusted) if account not in (each, account_of(each)))
     return tuple(
         "The policy trusts every account." if each == "*" else f"{each} is outside this account." for each in outside
     )

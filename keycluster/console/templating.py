@@ -10,6 +10,7 @@ from typing import Final
 import jinja2
 
 from keycluster.client import command_lines
+from keycluster.cluster.wire.arn import Arn, account_of, resource_of
 from keycluster.console import charts, formatting, regions
 
 MEDIA_TYPES: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -53,7 +54,9 @@ def templates() -> jinja2.Environment:
         number=formatting.number,
         plural=formatting.plural,
         size=formatting.size,
-        resource=formatting.resource,
+        resource=resource_of,
+        account=account_of,
+        arn=Arn.of,
         fingerprint=formatting.fingerprint,
         pretty_json=formatting.pretty_json,
     )

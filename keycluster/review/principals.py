@@ -14,7 +14,6 @@ from keycluster.cluster.authorisation.analysis.candidates import (
 from keycluster.cluster.authorisation.analysis.identities import AnyIdentityAnalysis, RoleAnalysis, trusts_unnamed
 from keycluster.cluster.authorisation.principal_policies import IdentityPolicies
 from keycluster.cluster.authorisation.principals import Subject
-from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import Policy, PolicyKind, as_service, root, session, user, web_identity
 from keycluster.cluster.policies.budget import IN_THREAD
@@ -23,6 +22,7 @@ from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.policies.principals import EVERYBODY
 from keycluster.cluster.schema.iam.identities import PolicyRecord
 from keycluster.cluster.wire.access import ASSUME_ROLE, AccessDecision, IdentityDetails
+from keycluster.cluster.wire.arn import account_of, resource_of
 from keycluster.review.snapshot import Snapshot
 
 
@@ -97,9 +97,9 @@ class Parties:
 
     def _unique_id(self, arn: str) -> str:
         """Returns "" for a user or role of this account that the snapshot lacks."""
-        if owner_of(arn) == self.account:
+        if account_of(arn) == self.account:
             return self._ids.get(_kind_and_name(arn), "")
-        return "/".join((owner_of(arn), *_kind_and_name(arn)))
+        return "/".join((account_of(arn), *_kind_and_name(arn)))
 
     def unique_ids(self, current: Mapping[str, str]) -> dict[str, str]:
         """Returns the unique id for each ARN in a policy. `current` has their current ARNs."""
@@ -119,7 +119,7 @@ class Parties:
         if not name.startswith("arn:"):  # A service calls with its role in this account.
             return next((each for each in self.own if self.by_identity[each].subject.principal.service == name), "")
         named = named_identity(name)
-        identity = owner_of(name) if named is None else self._unique_id(name)
+        identity = account_of(name) if named is None else self._unique_id(name)
         if identity and named is not None and named.session:
             identity += f":{named.session}"
         if identity:
@@ -160,5 +160,5 @@ class Parties:
 
 def _kind_and_name(arn: str) -> tuple[str, str]:
     """Returns `user`, `role` or `group`, and the name. A session counts as its role."""
-    kind, *path = arn.split(":", 5)[5].split("/")
+    kind, *path = resource_of(arn).split("/")
     return ("role", path[0]) if kind == "assumed-role" else (kind, path[-1] if path else "")

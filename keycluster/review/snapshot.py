@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire import access
+from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityException, NotFoundException
 
 KEYS_PER_PAGE: Final = 100
@@ -49,11 +50,11 @@ class Snapshot:
 
     @property
     def account_id(self) -> str:
-        return self.account.root_arn.split(":")[4]
+        return Arn.of(self.account.root_arn).account
 
     @property
     def partition(self) -> str:
-        return self.account.root_arn.split(":")[1]
+        return Arn.of(self.account.root_arn).partition
 
 
 async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
@@ -64,7 +65,7 @@ async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
         policies |= page.policies
         progress(f"Read {len(identities):,} users, roles and groups")
     snapshot = Snapshot(page, identities, policies)
-    users = [each.arn for each in identities if each.arn.split(":", 5)[5].startswith("user/")]
+    users = [each.arn for each in identities if Arn.of(each.arn).kind == "user"]
     for number, arn in enumerate(users):
         progress(f"Read the access keys of {number:,} of {len(users):,} users")
         try:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.frames import ANONYMOUS
 from keycluster.node.audit.call_result import CallResult
 
@@ -48,4 +49,4 @@ def on_record(answer: CallResult) -> CallResult:
 
 def _account_of(request: Any) -> AccountId:
     """Returns the account in the request's role ARN. The request succeeded, so the ARN is valid."""
-    return AccountId(request.role_arn.split(":")[4])
+    return AccountId(account_of(request.role_arn))

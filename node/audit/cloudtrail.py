@@ -17,13 +17,14 @@ from typing import Any, Final
 import msgspec
 
 from keycluster.cluster.authorisation.resolve import is_key_id
-from keycluster.cluster.authorisation.resources import is_role, owner_of
+from keycluster.cluster.authorisation.resources import is_role
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.operation import Operation, Plane, Service
 from keycluster.cluster.schema.operations import AUDITED_WRITES, OPERATIONS
 from keycluster.cluster.schema.region.clock import precise_time
 from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.types import SECOND, KeyId
+from keycluster.cluster.wire.arn import account_of
 from keycluster.node.audit.record import (
     DESCRIBE_TRAILS,
     GET_RESOURCES,
@@ -194,7 +195,7 @@ def is_read_only(operation: Operation) -> bool:
 
 
 def _resource(arn: str) -> dict[str, str]:
-    return {"accountId": owner_of(arn), "type": "AWS::IAM::Role" if is_role(arn) else "AWS::KMS::Key", "ARN": arn}
+    return {"accountId": account_of(arn), "type": "AWS::IAM::Role" if is_role(arn) else "AWS::KMS::Key", "ARN": arn}
 
 
 def _region(account: str) -> dict[str, str]:

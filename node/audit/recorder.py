@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.resources import is_resource, owner_of
+from keycluster.cluster.authorisation.resources import is_resource
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.audit.journal import REGION_TRAIL, ChangeRecord
 from keycluster.cluster.schema.commands import Caller, Receipt, decode_command, web_identity_caller
@@ -15,6 +15,7 @@ from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
 from keycluster.cluster.types import AccountId, ClusterTime
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, UnknownOperationException
 from keycluster.cluster.wire.shape import without_grant_tokens
@@ -142,7 +143,7 @@ class AuditRecorder:
         if details is None or details.web_identity is None or not isinstance(error, AccessDeniedException):
             return False
         role = answer.request.role_arn
-        owner = AccountId(owner_of(role))
+        owner = AccountId(account_of(role))
         is_there = details.resources.get(role) is BOTH
         if not is_there or not self._copy_limit.admit(OmittedCopy(owner, "", role, ACCESS_DENIED)):
             return False
@@ -178,7 +179,7 @@ class AuditRecorder:
             )
             return
         record = self._new(
-            caller.account or owner_of(change.key),
+            caller.account or account_of(change.key),
             declared.event,
             time=change.time,
             is_applied=True,
@@ -240,15 +241,15 @@ class AuditRecorder:
         """Spools the caller's record, and a copy for each other account that owns a resource or is in `trails`."""
         guest = record.account
         listed = [
-            arn for arn, audience in resources.items() if audience is not Audience.OWNER or owner_of(arn) == guest
+            arn for arn, audience in resources.items() if audience is not Audience.OWNER or account_of(arn) == guest
         ]
-        is_shared = any(trails) or any(owner_of(arn) != guest for arn in listed)
+        is_shared = any(trails) or any(account_of(arn) != guest for arn in listed)
         own = _listing(record, listed, guest, record.denial)
         own = self._put(replace(own, shared_number=record.number) if is_shared else own, guest)
         owned: dict[str, list[str]] = {}
         for arn, audience in resources.items():
-            if audience is not Audience.CALLER and owner_of(arn) != guest:
-                owned.setdefault(owner_of(arn), []).append(arn)
+            if audience is not Audience.CALLER and account_of(arn) != guest:
+                owned.setdefault(account_of(arn), []).append(arn)
         is_limited = record.error == ACCESS_DENIED or (record.error and record.operation in _WRITES)
         for owner, arns in owned.items():
             if is_limited and not self._copy_limit.admit(OmittedCopy(owner, guest, arns[0], record.error)):
@@ -339,6 +340,6 @@ def _with(key: str, *found: Resources) -> Resources:
 def _listing(record: AuditRecord, arns: list[str], account: str, denial: Denial | None) -> AuditRecord:
     """Returns the record with the resources that `account` may see, and with the denial if its policy decided."""
     shown = denial if denial is not None and denial.account == account else None
-    if shown is not None and shown.resource not in arns and owner_of(shown.resource) not in ("", "aws", account):
+    if shown is not None and shown.resource not in arns and account_of(shown.resource) not in ("", "aws", account):
         shown = replace(shown, resource="")  # Another account's key, behind an alias or a ciphertext.
     return replace(record, resource=arns[0] if arns else "", other_resources=tuple(arns[1:]), denial=shown)

@@ -17,7 +17,7 @@ import msgspec
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.denials import not_shared
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
-from keycluster.cluster.authorisation.resources import is_role, owner_of
+from keycluster.cluster.authorisation.resources import is_role
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import load_access_key
@@ -30,6 +30,7 @@ from keycluster.cluster.schema.operation import Operation, Plane
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from keycluster.node.audit.call_result import Audience, CallDetails
 
@@ -64,14 +65,14 @@ def find_resources(
         found.setdefault(arn, Audience.BOTH if is_write and _exists(state, region, arn) else Audience.CALLER)
     denied = _denied_key(state, region, caller, details)
     if denied and found.get(denied) is not Audience.BOTH:
-        is_known = denied in named or owner_of(denied) == caller.account
+        is_known = denied in named or account_of(denied) == caller.account
         found[denied] = Audience.BOTH if is_known else Audience.OWNER
     if region.version < features.DENIAL_CAUSES.since or not isinstance(error, AccessDeniedException):
         details.denial = None
     elif error.denial is not None:
         details.denial = error.denial
     elif details.denial is None and details.denied_key_id and denied:  # No policy had to be evaluated.
-        details.denial = msgspec.structs.replace(not_shared(owner_of(denied), operation.action), resource=denied)
+        details.denial = msgspec.structs.replace(not_shared(account_of(denied), operation.action), resource=denied)
 
 
 def names_other_account(operation: Operation, request: Any, caller: Caller, details: CallDetails) -> bool:
@@ -80,7 +81,7 @@ def names_other_account(operation: Operation, request: Any, caller: Caller, deta
         *_key_references(operation, request, details),
         request.role_arn if "role_arn" in operation.resources else "",
     )
-    return any(owner_of(text) not in ("", caller.account) for text in texts)
+    return any(account_of(text) not in ("", caller.account) for text in texts)
 
 
 def _key_references(operation: Operation, request: Any, details: CallDetails) -> Iterator[str]:
@@ -126,7 +127,7 @@ def _role_of_session(state: StateReader, caller: Caller, request: Any) -> str:
 
 
 def _exists(state: StateReader, region: RegionRecord, arn: str) -> bool:
-    account, name = AccountId(owner_of(arn)), arn.rpartition("/")[2]
+    account, name = AccountId(account_of(arn)), arn.rpartition("/")[2]
     if not is_role(arn):
         return owns_key(state, account, KeyId(name))
     role = load_role(state, account, name)

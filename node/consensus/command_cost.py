@@ -32,6 +32,7 @@ from keycluster.cluster.schema.region.voids import command_name, load_quarantine
 from keycluster.cluster.state_machine.iam.policy_holders import identity_policies_of
 from keycluster.cluster.state_machine.iam.targets import Holder
 from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire.arn import Arn
 
 UNIT_BYTES: Final = 1_024
 """A command costs one extra unit per this many bytes written. A key without a long policy or many tags is smaller."""
@@ -183,6 +184,6 @@ def _documents(holder: Holder, state: StateReader) -> list[str]:
 
 
 def _trust_policy(role_arn: str, state: StateReader) -> str:
-    parts = role_arn.split(":", 5)
-    role = load_role(state, AccountId(parts[4]), parts[5].rpartition("/")[2]) if len(parts) == 6 else None
+    arn = Arn.parse(role_arn)
+    role = load_role(state, AccountId(arn.account), arn.name) if arn else None
     return "" if role is None else role.trust_policy

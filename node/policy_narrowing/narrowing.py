@@ -29,6 +29,7 @@ from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import (
     KmsError,
     LimitExceededException,
@@ -243,7 +244,7 @@ class Narrowing:
 
     @property
     def _account(self) -> str:
-        return self.key_arn.split(":")[4]
+        return account_of(self.key_arn)
 
     def _read(self, text: str, meter: Meter) -> list[Statement]:
         if text == NO_POLICY:

@@ -14,6 +14,7 @@ from keycluster.cluster.policies.elements import READ_LIST_STEPS, condition_valu
 from keycluster.cluster.policies.patterns import glob, matches_any
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.arn import Arn
 
 ACTIONS: Final = frozenset(
     action for operation in OPERATIONS.values() for action in (operation.action, operation.destination_action) if action
@@ -193,7 +194,7 @@ def _members(first: Principals, second: Principals, common: Principals) -> dict[
     for named, accounts in ((first, second), (second, first)):
         for _, arn in sorted(named - common):
             found = named_identity(arn)
-            root = "" if found is None else f"arn:{arn.split(':')[1]}:iam::{found.account}:root"
+            root = "" if found is None else f"arn:{Arn.of(arn).partition}:iam::{found.account}:root"
             if ("AWS", root) in accounts - common:
                 members.setdefault(root, set()).add(arn)
     return members

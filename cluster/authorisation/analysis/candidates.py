@@ -35,6 +35,7 @@ from keycluster.cluster.schema.iam.services import load_service, name_in
 from keycluster.cluster.schema.keys.grants import grant_id_in, load_grant
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.wire.arn import account_of
 
 UNKNOWN_ACCOUNT: Final = "unknown"
 """The account of the entry for everybody, and of a service whose account isn't known."""
@@ -96,7 +97,7 @@ class Candidates:
         self._named = {
             identity: arn
             for identity, arn in named.items()
-            if identity != account and (only_named or ":" in identity or _account_of(arn) != account)
+            if identity != account and (only_named or ":" in identity or account_of(arn) != account)
         }
 
     def entries(self, start: str = "") -> Iterator[Entry]:
@@ -138,7 +139,7 @@ class Candidates:
                 found = state.scan(Table.GRANTEE_GRANTS, prefix=row, limit=1)
                 grant = load_grant(state, key_id, grant_id_in(found[0][0])) if found else None
                 arn, identity = ("", "") if grant is None else (grant.grantee.name, grant.grantee.identity)
-                is_own = _account_of(arn) == self.account and ":" not in identity
+                is_own = account_of(arn) == self.account and ":" not in identity
                 # A service is listed as its role. An identity that is an ARN matches nobody (`principal_named`).
                 is_new = arn.startswith("arn:") and not is_own and identity != arn and identity not in self._named
                 yield Entry(f"4{row[len(prefix) :].hex()}", self._current(arn, identity) if is_new else "", identity)
@@ -153,7 +154,7 @@ class Candidates:
             return Candidate(entry.arn, "provider", web_identity(entry.arn))
         if not entry.arn.startswith("arn:") and entry.arn != EVERYBODY:
             return self._service(entry.arn)
-        if _account_of(entry.arn) == self.account:
+        if account_of(entry.arn) == self.account:
             return self._own(entry.identity)
         return foreign_candidate(entry.arn, entry.identity, self._partition)
 
@@ -166,7 +167,7 @@ class Candidates:
         unique_id, _, name = principal_id.partition(":")
         known = self._named.get(unique_id, "")
         unknown = f"arn:{self._partition}:iam::{account}:{'role' if name else 'user'}/{unique_id}"
-        return foreign_candidate(known if _account_of(known) == account else unknown, principal_id, self._partition)
+        return foreign_candidate(known if account_of(known) == account else unknown, principal_id, self._partition)
 
     def _own(self, identity: str) -> Candidate | None:
         state, account, partition = self._state, self.account, self._partition
@@ -206,7 +207,7 @@ def foreign_candidate(arn: str, identity: str, partition: str) -> Candidate:
     """Returns another account's principal. `identity` has the form of `Principal.itself`."""
     if identity == EVERYBODY:
         return Candidate(EVERYBODY, "anyone", root(UNKNOWN_ACCOUNT, partition))
-    account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
+    account, (unique_id, _, name) = account_of(arn), identity.partition(":")
     if identity == account:
         return Candidate(arn, "account", root(account, partition))
     if ":user/" in arn:
@@ -234,7 +235,3 @@ def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]
         named[EVERYBODY] = EVERYBODY
         accounts.update(_ACCOUNT.findall(json.dumps(json.loads(text, parse_int=str, parse_float=str))))
     return named | {account: f"arn:{partition}:iam::{account}:root" for account in accounts}
-
-
-def _account_of(arn: str) -> str:
-    return "".join(arn.split(":", 5)[4:5])

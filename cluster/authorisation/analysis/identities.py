@@ -14,12 +14,12 @@ from keycluster.cluster.authorisation.analysis.bounds import (
 )
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import named_values
-from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.policies import Policy, Principal, as_service
 from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.conditions import Resources
 from keycluster.cluster.schema.iam.identities import Tags
 from keycluster.cluster.wire.access import ASSUME_ROLE, DENIED, AccessDecision
+from keycluster.cluster.wire.arn import account_of
 
 ANALYSIS_STEPS: Final = 30_000
 """The cost of setting up the analysis of one principal and one role."""
@@ -83,7 +83,7 @@ class RoleAnalysis(ResourceAnalysis):
 
     def __init__(self, arn: str, tags: Tags, policy: Policy, text: str, work: Work, *, service: str) -> None:
         """`service` is the principal of the service that owns the role's account, or ""."""
-        super().__init__(arn, owner_of(arn), policy, text, work)
+        super().__init__(arn, account_of(arn), policy, text, work)
         self._service = service
         self._tags = {**named_values("aws:ResourceTag", tags), **named_values("iam:ResourceTag", tags)}
 
@@ -94,7 +94,7 @@ class RoleAnalysis(ResourceAnalysis):
             subject = replace(subject, principal=as_service(subject.principal, self._service))
         principal, context = subject.principal, loaded.context
         action = _FEDERATED if principal.is_web_identity else ASSUME_ROLE
-        if principal.is_web_identity and owner_of(principal.arn) != self.account:
+        if principal.is_web_identity and account_of(principal.arn) != self.account:
             return None  # A token counts only in the account whose provider accepted it.
         if principal.account == self.account and not self._may_allow(loaded, subject, action):
             return None

@@ -73,6 +73,7 @@ ALLOWS_NOTHING: Final = _document(("Allow", "NotAction", "*"))
 
 
 def is_aws_policy(arn: str) -> bool:
+    # Not `Arn.parse`: this also accepts some malformed ARNs, and the errors that `apply` gives for them must stay.
     return arn.split(":", 5)[2:5] == ["iam", "", AWS]
 
 

@@ -36,6 +36,7 @@ from keycluster.cluster.schema.records import Record, StateReader, Table, decode
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.requests import principal_row
 from keycluster.cluster.types import AccountId, ClusterTime
+from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import NoSuchEntityException
 
 POLICIES_MAX: Final = 5_000  # Per account.
@@ -147,7 +148,7 @@ def load_default_version(state: StateReader, account: AccountId, arn: str) -> Po
 
 def policy_ids(state: StateReader, account: AccountId, arns: Iterable[str]) -> tuple[str, ...]:
     """Returns the unique id of the policy that has each ARN now, or "" if the account has none."""
-    found = (load_policy(state, "".join(arn.split(":")[1:2]), account, arn) for arn in arns)
+    found = (load_policy(state, parsed.partition, account, arn) if (parsed := Arn.parse(arn)) else None for arn in arns)
     return tuple("" if policy is None else policy.unique_id for policy in found)
 
 

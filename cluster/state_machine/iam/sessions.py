@@ -12,7 +12,6 @@ from typing import Final, TypeVar, cast
 from msgspec import structs
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation import resources
 from keycluster.cluster.authorisation.assuming import decide_on_role, values_of_assuming
 from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.principals import Subject, token_context
@@ -66,6 +65,7 @@ from keycluster.cluster.state_machine.transition import Handlers, Transition, ch
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire import sts
 from keycluster.cluster.wire.access import RevokeRoleSessionsResponse
+from keycluster.cluster.wire.arn import Arn, account_of
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     NoSuchEntityException,
@@ -136,7 +136,7 @@ def _authorise_session(
         version=region.version,
     )
     # A token counts only in the account whose provider accepted it.
-    is_misdirected = subject.principal.is_web_identity and resources.owner_of(subject.principal.arn) != request.account
+    is_misdirected = subject.principal.is_web_identity and account_of(subject.principal.arn) != request.account
     if role is None or is_misdirected or not decision.allowed:
         raise denial(request, decision, is_trusted=True)  # A stranger's request meets the trust policy first.
     return role
@@ -269,10 +269,10 @@ def _is_revocable(transition: Transition, session: AccessKeyRecord) -> bool:
 
 def _named_role(state: StateReader, region: RegionRecord, arn: str) -> RoleRecord | None:
     """Returns the role with this ARN, or None if it doesn't exist."""
-    parts = arn.split(":", 5)
-    if len(parts) != 6 or not parts[-1].startswith("role/"):
+    parsed = Arn.parse(arn, any_prefix=True)
+    if parsed is None or not parsed.resource.startswith("role/"):
         raise ValidationException(f"{arn} is invalid")
-    role = load_role(state, AccountId(parts[4]), parts[-1].rpartition("/")[2])
+    role = load_role(state, AccountId(parsed.account), parsed.name)
     return role if role is not None and role_arn(region.partition, role) == arn else None
 
 

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
-from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
 from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
@@ -71,6 +70,7 @@ from keycluster.cluster.state_machine.replay.iam import IAM_FINDERS, Change, Iam
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Handlers, Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import (
     ConflictException,
     DependencyTimeoutException,
@@ -107,7 +107,7 @@ def replay_revocation(transition: Transition, body: ReplayRevocation) -> admin.R
         return admin.ReplayRevocationResponse(changed=False)
     change.make(transition)
     transition.authorised.append(change.resource or "")  # The owner of a key or role gets a copy of the record.
-    transition.concerned.update((owner_of(change.resource or ""), *change.accounts))
+    transition.concerned.update((account_of(change.resource or ""), *change.accounts))
     return admin.ReplayRevocationResponse(changed=True, resource=change.resource)
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cluster.wire.arn import resource_of
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -142,4 +143,4 @@ def _keys(review: "AccessReview", principal: "PrincipalKeys") -> Iterator[str]:
 
 def _name(review: "AccessReview", arn: str) -> str:
     aliases = review.aliases.get(arn)
-    return arn.split(":", 5)[5] + (f" ({', '.join(aliases)})" if aliases else "")
+    return resource_of(arn) + (f" ({', '.join(aliases)})" if aliases else "")

@@ -12,6 +12,7 @@ from keycluster.cli.common.arguments import context_of, pair
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.text_files import read_text_file
+from keycluster.cluster.wire.arn import Arn, resource_of
 
 if TYPE_CHECKING:
     from keycluster import ConditionKeyValues, KeyClient
@@ -128,7 +129,7 @@ def _place(statement: "Statement") -> str:
 def _whose(answer: "SimulateAccessResponse") -> str:
     if answer.missing in POLICIES or answer.missing in LIMITS:
         return (POLICIES | LIMITS)[answer.missing]
-    kind, *names = answer.principal.rpartition(":")[2].split("/")
+    kind, *names = resource_of(answer.principal).split("/")
     return f"a policy of role {names[0]}" if kind == "assumed-role" else f"a policy of {kind} {names[-1]}"
 
 
@@ -146,6 +147,6 @@ def _missing(answer: "SimulateAccessResponse", action: str) -> dict[str, Any]:
 
 def _named(principal: str) -> str:
     """Replaces a session's ARN with its role's ARN, because session names vary."""
-    _, partition, _, _, account, name = principal.split(":", 5)
+    partition, _, _, account, name = Arn.of(principal)
     kind, *names = name.split("/")
     return f"arn:{partition}:iam::{account}:role/{names[0]}" if kind == "assumed-role" else principal

@@ -9,6 +9,7 @@ from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.policy_documents import read_document, whole_arn
+from keycluster.cluster.wire.arn import account_of
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -113,7 +114,7 @@ def assume_role(options: argparse.Namespace, output: Output) -> None:
             given.secret_access_key,
             session_token=given.session_token,
             expires=given.expiration,
-            account=answer.assumed_role_user.arn.split(":")[4],
+            account=account_of(answer.assumed_role_user.arn),
             revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
             revoke_command=f"iam session revoke {given.access_key_id}",
         )

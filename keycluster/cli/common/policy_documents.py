@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import read_text_file
+from keycluster.cluster.wire.arn import Arn
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -76,8 +77,8 @@ def _one_or_all(values: list[str]) -> Any:
 
 async def whose_account(client: "KeyClient") -> tuple[str, str]:
     """The partition and the account in the caller's ARNs."""
-    arn = (await client.sts.get_caller_identity()).arn.split(":")
-    return arn[1], arn[4]
+    arn = Arn.of((await client.sts.get_caller_identity()).arn)
+    return arn.partition, arn.account
 
 
 async def whole_arn(client: "KeyClient", who: str) -> str:

@@ -13,6 +13,7 @@ from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.region import join_tokens
 from keycluster.cli.region.node_removal import DRAIN_S, OUTSIDE_SECRETS, check_records, is_drained
 from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
+from keycluster.cluster.wire.arn import resource_of
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -216,7 +217,7 @@ def _list_access_keys(options: argparse.Namespace, output: Output) -> None:
 def _whose(key: "AccessKeyEntry") -> str:
     if key.operator:
         return "operator" if key.scope in (None, "all") else f"operator ({key.scope})"
-    name = (key.principal or ":root").rpartition(":")[2]
+    name = resource_of(key.principal or "root")
     return "account's root" if name == "root" else name
 
 

@@ -21,11 +21,12 @@ from keycluster.cluster.wire.access import (
     PrincipalAccess,
     Statement,
 )
+from keycluster.cluster.wire.arn import account_of, resource_of
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
-from keycluster.console.formatting import cli, pretty_json, resource, url
+from keycluster.console.formatting import cli, pretty_json, url
 from keycluster.console.key_header import KeyHeader, load_key_header
 from keycluster.console.page import Page, Section
 
@@ -91,12 +92,10 @@ class Links:
     def name(self, row: Party) -> str:
         if row.type == "anyone":
             return "Anyone"
-        if row.type == "token":
-            return row.principal
-        return row.principal.split(":")[4] if row.type == "account" else resource(row.principal)
+        return account_of(row.principal) if row.type == "account" else resource_of(row.principal)
 
     def kind(self, row: Party) -> str:
-        return f"In account {row.principal.split(':')[4]}" if row.type == "external" else _TYPES[row.type]
+        return f"In account {account_of(row.principal)}" if row.type == "external" else _TYPES[row.type]
 
     def principal(self, row: Party) -> str:
         """Returns the URL of a user or role of the key's account, or ""."""
@@ -108,7 +107,7 @@ class Links:
 
     def role(self, arn: str) -> PrincipalAccess:
         """Returns the entry for a role of a path."""
-        if arn.split(":")[4:5] != [self.account]:
+        if account_of(arn) != self.account:
             kind = "external" if "role/" in arn else "account" if arn.startswith("arn:") else "anyone"
             kind = "service principal" if kind == "anyone" and arn != "*" else kind
         else:

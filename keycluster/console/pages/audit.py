@@ -14,10 +14,11 @@ from starlette.responses import Response
 
 from keycluster.client.command_lines import command
 from keycluster.client.trail_search import SearchResult, by_caller
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
 from keycluster.console.csv_export import csv_response, download
 from keycluster.console.failures import attempt
-from keycluster.console.formatting import cli, resource, timestamp, url
+from keycluster.console.formatting import cli, timestamp, url
 from keycluster.console.forms import BadInput, Fields
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.identity_explain import holder_url
@@ -162,7 +163,7 @@ def _subjects(event: TrailEvent) -> list[tuple[str, str]]:
     for one in event.resources:
         name, kind = one.resource_name, RESOURCE_PREFIXES.get(one.resource_type)
         if kind is not None:
-            text = resource(name) if name.startswith("arn:") else kind + name
+            text = resource_of(name) if name.startswith("arn:") else kind + name
             label = text if kind in ("", "oidc-provider/") else kind + text.rpartition("/")[2]
             subjects[label] = name if name.startswith("arn:") else subjects.get(label, text)
     return list(subjects.items())

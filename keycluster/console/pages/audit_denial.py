@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from keycluster.cluster.policies import Reason
 from keycluster.cluster.wire.access import Statement
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.trail import TrailEvent
 from keycluster.console.formatting import timestamp, url
 from keycluster.console.page import Page, Section
@@ -33,7 +34,7 @@ async def explain_record(page: Page) -> Response:
         sid=denial.get("sid"),
     )
     reason = Reason.__members__.get(denial.get("reason", ""))
-    accounts = {"".join(one.resource_name.split(":")[4:5]) for one in event.resources} - {
+    accounts = {account_of(one.resource_name) for one in event.resources} - {
         "",
         "aws",
         page.caller.account,

@@ -14,11 +14,12 @@ from keycluster.client.impacts import identities as impacts
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.policies.trust import trust_problem
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, LimitExceededException
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import Outcome, attempt, attempt_all
-from keycluster.console.formatting import resource, url
+from keycluster.console.formatting import url
 from keycluster.console.identities import (
     Holder,
     iam_arn,
@@ -203,7 +204,7 @@ async def join_group(page: Page) -> Change:
         command("iam group add", group.name, user=user),
         partial(page.client.iam.add_user_to_group, group_name=group.name, user_name=user),
         Done(Holder.of(page).url, f"{user} is a member of {group.name}."),
-        facts=[("The group's policies", ", ".join(map(resource, policies)) or "None")],
+        facts=[("The group's policies", ", ".join(map(resource_of, policies)) or "None")],
     )
 
 

@@ -4,8 +4,9 @@ from starlette.responses import Response
 
 from keycluster.client.command_lines import command
 from keycluster.cluster.wire.access import ConditionKeyValues, SimulateAccessResponse, Statement
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.console.failures import Outcome, attempt
-from keycluster.console.formatting import resource, url
+from keycluster.console.formatting import url
 from keycluster.console.forms import Fields
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
@@ -51,7 +52,7 @@ def _pairs(query: Fields, name: str, label: str) -> dict[str, str]:
 
 
 def holder_url(principal: str) -> str:
-    kind, *names = resource(principal).split("/")
+    kind, *names = resource_of(principal).split("/")
     if kind == "assumed-role":
         return url("/identities/roles", names[0])
     return url("/identities", f"{kind}s", names[-1]) if kind in ("user", "role") else ""

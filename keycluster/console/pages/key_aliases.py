@@ -8,6 +8,7 @@ from keycluster.client.command_lines import command
 from keycluster.client.impacts import Impact
 from keycluster.client.impacts import keys as impacts
 from keycluster.client.last_use import if_allowed
+from keycluster.cluster.wire.arn import Arn
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
@@ -71,9 +72,9 @@ async def move_alias(page: Page) -> Change:
     alias, named = await _own_alias(page), page.form.required("target", "The new key")
     if "alias/" in named:
         named = (await page.client.describe_key(key_id=named)).key_metadata.key_id
-    if named.startswith("arn:") and named.split(":")[3:5] != [page.region, page.caller.account]:
+    if (arn := Arn.parse(named)) and (arn.region, arn.account) != (page.region, page.caller.account):
         raise BadInput("An alias can name only a key of its own region and account.")
-    if (target := named.rpartition("/")[2]) == page.path["key_id"]:
+    if (target := arn.name if arn else named.removeprefix("key/")) == page.path["key_id"]:
         raise BadInput(f"{alias} already names this key.")
     return Change(
         "Move alias",

@@ -11,6 +11,7 @@ from keycluster.client.command_lines import command
 from keycluster.client.impacts import Impact
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.access import KEY_STATES, FoundKey
+from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.operations import Tag
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -103,8 +104,8 @@ async def list_keys(page: Page) -> Response:
 
 def _filters(query: Fields) -> dict[str, Any]:
     text = query.text("q")
-    if text.startswith("arn:"):
-        text = text.rpartition(":")[2].removeprefix("key/")
+    if arn := Arn.parse(text):
+        text = arn.resource.removeprefix("key/")
     tag_key, equals, tag_value = query.text("tag").partition("=")
     if equals and not tag_key:
         raise BadInput("Tag must be KEY or KEY=VALUE.")

@@ -14,6 +14,7 @@ from msgspec import Meta, Raw, Struct
 
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS, OPERATIONS
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.audit.cloudtrail import event_at
 from keycluster.node.audit_tools.reading.catalogue import (
@@ -51,7 +52,7 @@ class Identity(Struct, rename="camel", frozen=True, gc=False):
         """`root`, `user/NAME`, `assumed-role/ROLE/SESSION` or `web-identity/SUBJECT`. Empty if the record has none."""
         if self.type == "WebIdentityUser":
             return f"web-identity/{self.user_name}"
-        name = self.arn.split(":", 5)[-1]
+        name = resource_of(self.arn)
         return f"user/{name.rpartition('/')[2]}" if name.startswith("user/") else name
 
     @property

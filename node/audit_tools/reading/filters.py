@@ -13,6 +13,7 @@ from typing import Final
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN, is_key_id
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire import errors
+from keycluster.cluster.wire.arn import Arn
 from keycluster.node.audit_tools.reading.catalogue import EVENT_NAMES, title_of
 from keycluster.node.audit_tools.reading.events import Identity
 
@@ -142,5 +143,4 @@ def quoted(text: str) -> str:
 
 def short_name(name: str) -> str:
     """Returns the key id or alias, without the rest of its ARN."""
-    parts = name.split(":", 5)
-    return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name
+    return arn.resource.removeprefix("key/") if (arn := Arn.parse(name)) else name

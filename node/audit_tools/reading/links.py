@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from datetime import date, datetime, timedelta
 from typing import Final, NamedTuple
 
-from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.schema.audit.iam_fields import ACCESS_KEY, GROUP, USER
+from keycluster.cluster.wire.arn import Arn, account_of
 from keycluster.node.audit_tools.reading.events import KEY, Event, Identity
 from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_parts
 from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named, operations_named, short_name
@@ -108,7 +108,7 @@ class ExtendedQuery:
         may_deactivate = not self.query.operation or "DeactivateAccessKey" in operations_named(self.query.operation)
         if may_deactivate and self.query.resource and resource_named(self.query.resource).type in (USER, ACCESS_KEY):
             self.notes.append(OPERATORS_TEXT)
-        region = "".join(self.query.key.lower().split(":")[3:4]) if self.query.key.startswith("arn:") else ""
+        region = key.region.lower() if (key := Arn.parse(self.query.key)) else ""
         if region and region not in regions:
             self.omissions.append(f"Calls with this key are missing: they are in the trail of region {region}.")
         elif len(regions) == 1 and any(
@@ -266,7 +266,7 @@ def _add_links(day: _Day, event: Event) -> None:
         parent, child = event.user_identity.access_key_id.upper(), response.credentials.access_key_id
         session = response.assumed_role_user
         if child:  # The parent is empty if it is another account's.
-            account = owner_of(session.arn) if session else event.recipient_account_id
+            account = account_of(session.arn) if session else event.recipient_account_id
             day.sessions.setdefault(parent, {})[child] = account
             day.callers.update(filter(None, [parent.lower()]))
             if event.event_name == "AssumeRole":

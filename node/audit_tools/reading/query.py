@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Raw
 
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS
+from keycluster.cluster.wire.arn import Arn
 from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_NAME, RESOURCE_TYPE, flag, last_part
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import (
@@ -228,7 +229,7 @@ class QueryFilter:
         names = set(map(_fold, event.key_names()))
         if short == self._key:
             return short in names or any(short_name(name) == short for name in names)
-        region, account = self._key.split(":")[3:5]
+        _, _, region, account, _ = Arn.of(self._key)
         is_same_account = (event.aws_region, event.recipient_account_id) == (region, account)
         return self._key in names or (is_same_account and short in names)
 
@@ -261,8 +262,7 @@ def _may_be_untraced(text: bytes) -> bool:
 
 def _located(name: str, place: tuple[str, str] = ("", "")) -> tuple[str, ...]:
     """Returns a key's region, account and id. `place` has the first two for a name that isn't an ARN."""
-    short = short_name(name)
-    return (*(place if short == name else name.split(":")[3:5]), short)
+    return (arn.region, arn.account, short_name(name)) if (arn := Arn.parse(name)) else (*place, name)
 
 
 def _all_operations_named(text: str) -> frozenset[str]:

@@ -21,6 +21,7 @@ import apsw
 
 from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.cluster.schema.limits import RESERVED_ALIAS_PREFIX
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.record import REFUSALS
@@ -302,7 +303,7 @@ class _Counter:
 
 def _is_reserved_alias(reference: str) -> bool:
     """Whether a key reference is the name or ARN of an AWS managed key's alias."""
-    name = reference.split(":", 5)[-1] if reference.startswith("arn:") else reference
+    name = resource_of(reference)
     return name.startswith(RESERVED_ALIAS_PREFIX)
 
 

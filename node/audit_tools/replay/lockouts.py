@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, Revocation
+from keycluster.cluster.wire.arn import account_of
 from keycluster.node.audit_tools.replay.plan import Status, Task, Write
 from keycluster.node.audit_tools.replay.recreated_keys import RECREATION
 
@@ -295,7 +296,7 @@ class _History:
         if named := named_identity(text):
             return self._party("role" if named.is_role else "user", named.account, named.name)
         if text.isdigit() or (text.startswith("arn:") and text.endswith(":root")):
-            return self._party("account", text.removesuffix(":root").rpartition(":")[2])
+            return self._party("account", account_of(text) or text)
         return self._party("other", "", "any principal" if text == "*" else text)
 
     def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:

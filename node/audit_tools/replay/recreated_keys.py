@@ -13,6 +13,7 @@ from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.schema.declaration import Effect
 from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.arn import Arn
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.renames import Entry
@@ -56,7 +57,7 @@ def _steps(record: WriteRecord, key_id: str) -> Iterator[Step]:
     yield Step(Revocation.DISABLE_KEY, key_id)
     policy = record.parameters.get("policy")
     if not isinstance(policy, str):
-        partition = record.event.key.removeprefix("arn:").partition(":")[0]
+        partition = arn.partition if (arn := Arn.parse(record.event.key)) else ""
         policy = default_policy(AccountId(record.event.recipient_account_id), partition)
     yield Step(Revocation.NARROW_KEY_POLICY, key_id, value=policy)
     with suppress(Incomplete):  # It has no tags.

@@ -16,6 +16,7 @@ from keycluster.cluster.policies import Policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import KeyUnavailableException, KMSInternalException
 from keycluster.node.consensus.interface import NotSettledYet, ServerConsensus
 
@@ -60,7 +61,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     def policy(self) -> Policy:
         """The key policy, compiled when it is first needed."""
         if self._policy is None:
-            self._policy = policy_of(self.record, self.arn.split(":", 2)[1], SERVING)
+            self._policy = policy_of(self.record, Arn.of(self.arn).partition, SERVING)
         return self._policy
 
     @property

@@ -21,6 +21,7 @@ from keycluster.cluster.schema.multi_region.records import may_have_lost_keys
 from keycluster.cluster.schema.operation import KeyStates, Operation
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.errors import MAY_BE_LOST, AccessDeniedException, InvalidArnException, NotFoundException
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails
 from keycluster.node.operations.caches.cached_key import CachedKey
@@ -197,7 +198,7 @@ class Invocation:
 
 def refuse_alias(reference: str) -> None:
     """Raises InvalidArnException for an alias or alias ARN, in operations where AWS accepts only a key id or ARN."""
-    if reference.rpartition(":")[2].startswith(ALIAS_PREFIX):
+    if resource_of(reference).startswith(ALIAS_PREFIX):
         raise InvalidArnException("Key Aliases are not supported for this operation.")
 
 

@@ -23,6 +23,7 @@ from keycluster.cluster.authorisation.simulated_request import (
 from keycluster.cluster.policies import Reason
 from keycluster.cluster.schema.keys.grants import OPERATIONS, load_grantee, operation_names
 from keycluster.cluster.wire.access import GetCallerPermissionsRequest, GetCallerPermissionsResponse
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, load_then_analyse
@@ -39,7 +40,7 @@ _GLOBAL_PARAMETERS: Final = ("aws:RequestTag", "aws:TagKeys")
 
 def get_caller_permissions(call: Invocation, request: GetCallerPermissionsRequest) -> GetCallerPermissionsResponse:
     resource = request.resource or "*"
-    if resource.startswith("arn:") and resource.split(":")[4:5] != [call.caller.account]:
+    if resource.startswith("arn:") and account_of(resource) != call.caller.account:
         raise ValidationException("The resource must be in the caller's account")
     call.node.authoriser.precompile(call.caller)
     actions = tuple(dict.fromkeys(action for action in request.action_names if action.startswith(_SERVICES)))

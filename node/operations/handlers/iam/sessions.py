@@ -29,6 +29,7 @@ from keycluster.cluster.state_machine.iam.descriptions import session_descriptio
 from keycluster.cluster.state_machine.iam.sessions import authorise_token
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import access, sts
+from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import (
     KmsError,
     KMSInternalException,
@@ -118,7 +119,7 @@ def _retryable_unless(serving: bool) -> Iterator[None]:
 
 
 def _account_in(arn: str) -> AccountId:
-    return AccountId("".join(arn.split(":", 5)[4:5]))
+    return AccountId(role.account if (role := Arn.parse(arn, any_prefix=True)) else "")
 
 
 def caller_of(body: CommandBody | None, caller: Caller) -> Caller:

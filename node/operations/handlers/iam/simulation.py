@@ -35,6 +35,7 @@ from keycluster.cluster.state_machine.iam.session_terms import check_session_pol
 from keycluster.cluster.state_machine.iam.targets import IamTargets
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import access
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     KmsError,
@@ -148,7 +149,7 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     if request.principal is not None and request.principal.startswith(SESSION_KEY_PREFIX):
         return _existing_session(call, request, request.principal, now)
     arn, who = find_principal(view, region, call.caller, request.principal or request.resource or "")
-    if arn.split(":")[4] != call.caller.account:
+    if account_of(arn) != call.caller.account:
         action = call.operation.action
         raise AccessDeniedException(
             f"User: {call.caller.principal} is not authorized to perform: {action} on resource: {arn} because no "

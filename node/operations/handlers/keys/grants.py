@@ -6,7 +6,6 @@ from typing import Any, Final
 from keycluster.cluster.authorisation.grants import UnknownPrincipal, principal_named
 from keycluster.cluster.authorisation.principal_names import shown_principal
 from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema.keys.grant_tokens import parse_grant_token
 from keycluster.cluster.schema.keys.grants import (
@@ -31,6 +30,7 @@ from keycluster.cluster.schema.requests import principal_row
 from keycluster.cluster.state_machine.keys.descriptions import unix_seconds
 from keycluster.cluster.state_machine.keys.grants import check_new_grant, parse_grant_id
 from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import AccessDeniedException, ValidationException
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.pagination import Listing, give, take
@@ -124,7 +124,7 @@ def list_retirable_grants(
     if request.retiring_principal is None:
         raise ValidationException("You must specify either a RetiringPrincipal or a RetiringServicePrincipal.")
     arn, view = request.retiring_principal, call.node.view
-    if arn.split(":")[4:5] == [call.caller.account]:
+    if account_of(arn) == call.caller.account:
         call.authorise_on(arn)
     elif arn.startswith("arn:"):  # Don't reveal which principals exist in other accounts.
         raise AccessDeniedException(
@@ -200,7 +200,7 @@ def _named(call: Invocation, arn: str) -> str:
     try:
         return principal_named(call.node.view, arn, call.node.region_record.partition).identity
     except UnknownPrincipal:
-        if owner_of(arn) == call.caller.account:
+        if account_of(arn) == call.caller.account:
             raise
         return arn
 
