@@ -410,7 +410,7 @@ class SimRegion:
             return await _administer(node, operation, members, self._rng.randbytes(REQUEST_ID_BYTES))
 
     async def operate(self, operation: str, **members: object) -> Any:
-        """Sends an operator's request (`cluster/wire/admin.py`) to any serving node, with retries, and returns the
+        """Sends an operator's request (`cluster/wire/admin/`) to any serving node, with retries, and returns the
         response.
 
         Raises `KmsError` for a non-retryable error, and `TooSlowError` if no node responded in time.

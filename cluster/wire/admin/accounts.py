@@ -1,0 +1,192 @@
+"""Operators' requests and responses for accounts: access keys, quotas, services and organisations."""
+
+from typing import Annotated
+
+from keycluster.cluster.wire.admin.fields import AccessKeyIdText, AccountText, QuotaNumber
+from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
+from keycluster.cluster.wire.custody import Claim
+from keycluster.cluster.wire.shape import Shape, UnixSeconds
+
+
+class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    account: AccountText
+    operator: bool | None = None
+    """Whether the key is an operator's key, which may call the operations in this module."""
+    claim: Claim | None = None
+    """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
+    call that repeats them."""
+
+
+class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
+    access_key_id: str
+    secret_access_key: str
+    """The secret, which is shown only once."""
+    account: str
+
+    def __repr__(self) -> str:
+        return f"CreateAccessKeyResponse(access_key_id={self.access_key_id!r}, account={self.account!r})"
+
+
+class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    """Creates an operator's access key with a limited scope.
+
+    This is not a field of CreateAccessKey, because a node of an older release would ignore it and create an unlimited
+    key.
+    """
+
+    account: AccountText
+    """The account whose audit trail records the key's calls. The key has no permissions in it."""
+    scope: Annotated[str, OneOf("read", "backup", "daily")]
+    claim: Claim | None = None
+    """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
+    call that repeats them."""
+
+
+class CreateScopedAccessKeyResponse(CreateAccessKeyResponse, frozen=True, kw_only=True):
+    scope: str
+
+
+class DeactivateAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    access_key_id: AccessKeyIdText
+
+
+class DeactivateAccessKeyResponse(Shape, frozen=True, kw_only=True):
+    """The access key is deactivated: no node of the region accepts it any more."""
+
+
+class ListAccessKeysRequest(Shape, frozen=True, kw_only=True):
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """The maximum number of entries in the response. The default is 100."""
+    marker: AccessKeyIdText | None = None
+    """The previous response's `next_marker`."""
+
+
+class AccessKeyEntry(Shape, frozen=True, kw_only=True):
+    access_key_id: str
+    account: str
+    principal: str | None = None
+    """The ARN of the key's owner: a user, or the account's root. Absent from nodes of release 0.1.0."""
+    operator: bool
+    active: bool
+    """False once the key was deactivated, after which no node accepts it."""
+    created: UnixSeconds
+    scope: str | None = None
+    """`read`, `backup`, `daily` or `all` for an operator's key. Absent from nodes of releases before 0.3.0."""
+
+
+class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):
+    access_keys: tuple[AccessKeyEntry, ...]
+    next_marker: str | None = None
+    """Absent on the last page."""
+
+
+class DescribeAccountRequest(Shape, frozen=True, kw_only=True):
+    account: AccountText
+
+
+class AccountQuota(Shape, frozen=True, kw_only=True):
+    """An account's current usage of keys and storage, and its quota."""
+
+    account: str
+    keys: int
+    bytes_used: int
+    """The size of the keys' rows in the region's state, rounded up to whole blocks."""
+    keys_max: int
+    aliases_max: int
+    """The maximum number of aliases per key."""
+    bytes_max: int
+
+
+class DescribeAccountResponse(AccountQuota, frozen=True, kw_only=True):
+    """An account's usage and quota. After an upgrade, usage is too low until existing keys have been counted."""
+
+
+class SetAccountQuotaRequest(Shape, frozen=True, kw_only=True):
+    """Changes an account's quota. Limits that are absent stay unchanged."""
+
+    account: AccountText
+    keys_max: QuotaNumber | None = None
+    aliases_max: QuotaNumber | None = None
+    bytes_max: QuotaNumber | None = None
+
+
+class SetAccountQuotaResponse(AccountQuota, frozen=True, kw_only=True):
+    """The new quota. An account that already exceeds it keeps its resources, but can't add more."""
+
+
+ServiceNameText = Annotated[str, Length(2, 32), Pattern(r"^[a-z][a-z0-9]+$")]
+
+
+class RegisterServiceRequest(Shape, frozen=True, kw_only=True):
+    """Registers a service, to which accounts may then grant access."""
+
+    name: ServiceNameText
+    account: AccountText | None = None
+    """The service's own account. If absent, a new one is created."""
+
+
+class Service(Shape, frozen=True, kw_only=True):
+    name: str
+    principal: str
+    """The service principal, as named in policies and in CreateServiceLinkedRole."""
+    account: str
+    registered: UnixSeconds
+
+
+class RegisterServiceResponse(Service, frozen=True, kw_only=True):
+    """The service as it is now registered."""
+
+
+class ListServicesRequest(Shape, frozen=True, kw_only=True):
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """The maximum number of entries in the response. The default is 100."""
+    marker: ServiceNameText | None = None
+    """The previous response's `next_marker`."""
+
+
+class ListServicesResponse(Shape, frozen=True, kw_only=True):
+    services: tuple[Service, ...]
+    next_marker: str | None = None
+    """Absent on the last page."""
+
+
+class AddAccountToOrganisationRequest(Shape, frozen=True, kw_only=True):
+    """Adds an account to an organisation, or moves it within its own. An organisation exists while it has accounts."""
+
+    account: AccountText
+    organisation_id: Annotated[str, Length(1, 34)]
+    """The value of `aws:PrincipalOrgID`, such as `o-a1b2c3d4e5`."""
+    path: Annotated[str, Length(1, 400)] | None = None
+    """The root and the units above the account, such as `r-ab12/ou-ab12-11111111`, for `aws:PrincipalOrgPaths`."""
+
+
+class AddAccountToOrganisationResponse(Shape, frozen=True, kw_only=True):
+    """Every node decides requests with the new membership."""
+
+
+class RemoveAccountFromOrganisationRequest(Shape, frozen=True, kw_only=True):
+    account: AccountText
+
+
+class RemoveAccountFromOrganisationResponse(Shape, frozen=True, kw_only=True):
+    """Every node decides requests without the membership."""
+
+
+class ListOrganisationAccountsRequest(Shape, frozen=True, kw_only=True):
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """The maximum number of entries in the response. The default is 100."""
+    marker: AccountText | None = None
+    """The previous response's `next_marker`."""
+
+
+class OrganisationAccount(Shape, frozen=True, kw_only=True):
+    account: str
+    organisation_id: str
+    path: str | None = None
+    added: UnixSeconds
+
+
+class ListOrganisationAccountsResponse(Shape, frozen=True, kw_only=True):
+    accounts: tuple[OrganisationAccount, ...]
+    next_marker: str | None = None
+    """Absent on the last page."""
