@@ -107,7 +107,7 @@ def merge_backups(
     if found[0].name not in trusted or not all(_restores(each) <= _restores(newest) for each in trusted.values()):
         raise BackupInvalid(
             f"{found[0].name} is the newest, but its member was removed, or another copy of the cluster has written "
-            f"here too; {CHOOSE}"
+            f"here too; {CHOOSE}. A suspended member may have keys that the others lack: name it too if you trust it"
         )
     used = {name: each for name, each in trusted.items() if _restores(each) == _restores(newest)}
     merged = MemberRecords(record for each in used.values() for record in each.records)
@@ -136,7 +136,8 @@ def _check_redundant(backup: FoundBackup, opened: OpenBackup | None, merged: Mem
         raise BackupInvalid(
             f"{backup.name} is of a former member, and has keys or updates that the other backups lack "
             f"({len(lacking):,}, such as {'; '.join(lacking[:NAMED_MAX])}). If that member was suspended and you trust "
-            f"it, name it and the others with --member. {give_up}"
+            f"it, name it and the others with --member. A backup from before a restore opens only as a separate "
+            f"cluster. {give_up}"
         )
 
 

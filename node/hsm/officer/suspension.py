@@ -8,12 +8,14 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import FIRST_RELEASES, Done
-from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.cluster.wire.hsm_facts import Fact, RestrictionFact
 from keycluster.cluster.wire.hsm_officer import HsmStatus, ReadStatus
 from keycluster.cluster.wire.hsm_rotation import SET_ASIDE_LISTED_MAX, KeepSuspendedKeys, ReadRotation, RotationState
+from keycluster.node.hsm.facts import content_of, is_restriction
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.state.set_aside import describe_key, describe_update, is_new_key
 from keycluster.node.hsm_link import HsmLink, HsmMember
@@ -66,10 +68,21 @@ async def compare_suspended(
 def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]:
     """Describes each key, deletion or other update that `source` has and `replica` lacks, for the officer."""
     texts = (
-        describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(record)
+        describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(_subject(record))
         for record in filter(replica.lacks, source.facts.values())
     )
     return list(dict.fromkeys(filter(None, texts)))
+
+
+def _subject(record: Fact) -> Fact:
+    """Gives a restriction the kind and name of the record that it restricts, so that it is described as its update.
+
+    The other side may have a higher version of that record, and then only the restriction shows the difference.
+    """
+    if not is_restriction(record):
+        return record
+    restriction = content_of(record, RestrictionFact)
+    return replace(record, kind=restriction.kind, name=restriction.name)
 
 
 def _lacking_keys(source: MemberRecords, replica: MemberRecords) -> list[Fact]:

@@ -36,7 +36,7 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.facts import RecordId, RecordRefused, has_key
+from keycluster.node.hsm.facts import RecordId, RecordRefused, has_key, is_restriction
 from keycluster.node.hsm.state.adoption import AdoptionSource, check_source, knows_all_members
 from keycluster.node.hsm.state.durability import AZS_MIN, is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
@@ -387,7 +387,7 @@ class PeerConnections:
         own = [
             each
             for _, each in store.after(0)
-            if (has_key(each) or describe_update(each)) and not store.is_withheld(each)
+            if (has_key(each) or is_restriction(each) or describe_update(each)) and not store.is_withheld(each)
         ]
         own.reverse()  # The peer most likely lacks the newest.
         for start in range(0, len(own), FACTS_MAX):

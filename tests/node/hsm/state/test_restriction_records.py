@@ -6,6 +6,8 @@ import pytest
 from keycluster.cluster.wire.hsm_applications import SetCryptoUser, SetUserOption, UserOption
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import DeleteUser, SetPassword
+from keycluster.node.hsm.officer.member_records import MemberRecords
+from keycluster.node.hsm.officer.suspension import describe_lacking
 from keycluster.node.hsm.state.member_reports import MemberReport
 from keycluster.node.hsm.state.objects import Account
 from tests.support.node.hsm.applications import PASSWORD, application_cluster
@@ -55,3 +57,14 @@ async def test_none_is_written_while_a_member_could_not_lift_it(tmp_path):
         await a.users.delete("kmsuser")
         assert not a.sharing.store.restrictions
         assert not b.users.find("kmsuser")
+
+
+async def test_the_officer_is_told_of_a_restriction_whose_record_was_superseded(tmp_path):
+    async with hsm_cluster(tmp_path) as hsm:
+        a, b = hsm.running.values()
+        hsm.clock_errors_s["hsm-b"] = 7_200
+        await hsm.cut(0, 1)
+        await a.users.delete("kmsuser")
+        await b.users.set_password("kmsuser", PASSWORD)
+        sides = (MemberRecords(record for _, record in node.sharing.store.after(0)) for node in (a, b))
+        assert describe_lacking(*sides) == ["a change or the deletion of the user kmsuser"]
