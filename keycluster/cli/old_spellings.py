@@ -119,3 +119,27 @@ ADDED_IN_0_5: Final = {
     ),
 }
 """The same for release 0.5.0. These also give way to `ADDED_FLAGS`, which release 0.4.0 had."""
+
+NEW_COMMANDS: Final = frozenset(
+    {
+        "key accept-single-copy",
+        "key take-back",
+        "node list-tokens",
+        "node revoke-token",
+        "region compare",
+        "region archive acknowledge",
+        "region check-standby",
+        "region switchover",
+        "region custody",
+        "region quorum new-key",
+        "region quorum approve",
+        "region quorum set",
+        "region quorum off",
+        "region quorum show",
+        "region quorum collect",
+        "region quorum recover",
+        "hsm backup enable",
+        "hsm backup off",
+    }
+)
+"""The commands that were added after release 0.4.0. They accept no abbreviated flags, so a new flag breaks nothing."""

@@ -9,7 +9,14 @@ from typing import Any, Final, NoReturn
 from keycluster.cli.common.arguments import real_number, whole_number
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.examples import examples_of
-from keycluster.cli.old_spellings import ADDED_FLAGS, ADDED_IN_0_5, IMPLIED_VERBS, RENAMED_COMMANDS, RENAMED_FLAGS
+from keycluster.cli.old_spellings import (
+    ADDED_FLAGS,
+    ADDED_IN_0_5,
+    IMPLIED_VERBS,
+    NEW_COMMANDS,
+    RENAMED_COMMANDS,
+    RENAMED_FLAGS,
+)
 
 LEADING_OPTIONS: Final = {"--dir": 1, "--endpoints": 1, "--region": 1, "--timeout": 1, "--json": 0}
 """The options that may precede the command, and the number of values that each takes."""
@@ -82,6 +89,8 @@ class Parser(argparse.ArgumentParser):
 
     def _get_option_tuples(self, option_string: str) -> Any:
         """Prefers released spellings, so that a new spelling doesn't make a working abbreviation ambiguous."""
+        if _name(self) in NEW_COMMANDS and option_string.startswith("--"):
+            return []
         matches = super()._get_option_tuples(option_string)
         matches = [match for match in matches if match[1] not in ADDED_IN_0_5.get(_name(self), ())] or matches
         new_spellings = (*RENAMED_FLAGS.get(_name(self), {}).values(), *ADDED_FLAGS.get(_name(self), ()))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.parser import subcommands
+from keycluster.cli.parser import all_commands, subcommands
 from keycluster.cli.tree import build_parser
 from tests.stored.record_interface import parsed
 
@@ -26,7 +26,7 @@ def test_every_command_and_flag_parses_to_the_same_values(release):
             assert {name: values.get(name) for name in expected} == expected, line
 
 
-def test_abbreviated_flags_are_still_unambiguous():
+def test_abbreviated_flags_are_still_unambiguous_and_new_commands_have_none():
     """A release also has the flags of earlier ones, even if its help and its recording don't list them."""
     root, released_flags = build_parser(), {}
     for shortest, _, changes in (command for interface in RELEASED.values() for command in interface["commands"]):
@@ -39,6 +39,8 @@ def test_abbreviated_flags_are_still_unambiguous():
             meant = [command._option_string_actions[flag] for flag in flags if flag.startswith(prefix)]
             if len(meant) == 1:
                 assert [match[0] for match in command._get_option_tuples(prefix)] == meant, (shortest, prefix)
+    for name, command in all_commands(root):
+        assert command in released_flags or not command._get_option_tuples("--hel"), f"add {name} to NEW_COMMANDS"
 
 
 @pytest.mark.parametrize("name", sorted({name for interface in RELEASED.values() for name in interface["imports"]}))
