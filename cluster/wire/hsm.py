@@ -198,7 +198,7 @@ class KeyMade(HsmMessage, frozen=True, gc=False):
 class DeleteKey(HsmRequest, frozen=True, gc=False):
     """Permanently deletes a key, at each member as soon as the deletion reaches it.
 
-    The key's name is never reused. The response is a `Spread`.
+    The key's name is never reused. The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.OFFICER)

@@ -72,7 +72,10 @@ class DeregisterHsmClusterRequest(Shape, frozen=True, kw_only=True):
 
 
 class DeregisterHsmClusterResponse(Shape, frozen=True, kw_only=True):
-    """The cluster is deregistered, and the region's key for it is deleted."""
+    """Confirms that the HSM cluster is no longer registered with the KMS region.
+
+    The region has also deleted the private key with which it authenticated to that cluster.
+    """
 
 
 class ListHsmClustersRequest(Shape, frozen=True, kw_only=True):

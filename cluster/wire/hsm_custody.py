@@ -41,7 +41,11 @@ class RecoveryKeyFact(HsmMessage, frozen=True, gc=False):
 
 
 class SetRecoveryKey(HsmRequest, frozen=True, gc=False):
-    """Stores the officer's `RECOVERY_KEY` record. The response is a `Spread`."""
+    """Sets the recovery key, to which the HSM cluster's backups are encrypted.
+
+    The request carries a `RECOVERY_KEY` record, signed by the cluster's administrator (the officer). The response
+    (`Spread`) lists the members that haven't acknowledged the update.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 

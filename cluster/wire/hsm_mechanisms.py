@@ -31,7 +31,7 @@ class KeyType(StrEnum):
 
     @property
     def link_version(self) -> int:
-        """The first link version that can decode this type."""
+        """The first version of the HSM link protocol whose nodes and clients can decode this key type."""
         return 3 if self in (KeyType.SECP256K1, KeyType.HMAC) else 2
 
     @property

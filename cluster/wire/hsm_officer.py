@@ -93,7 +93,7 @@ class UserStatus(HsmMessage, frozen=True, gc=False):
 
 
 class HsmStatus(HsmMessage, frozen=True, gc=False):
-    """The response to `ReadStatus`."""
+    """An HSM node's report on its health and on the cluster's members, in response to `ReadStatus`."""
 
     cluster_id: str
     node: NodeId
@@ -134,7 +134,11 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
-    """Creates a user or sets its password, which unlocks it and closes its sessions. The response is a `Spread`."""
+    """Creates an HSM user, or sets an existing user's password.
+
+    Setting the password also unlocks the user and closes its sessions. The response (`Spread`) lists the members that
+    haven't acknowledged the update.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -146,7 +150,7 @@ class SetPassword(HsmRequest, frozen=True, gc=False):
 
 
 class DeleteUser(HsmRequest, frozen=True, gc=False):
-    """Deletes a user. The response is a `Spread`."""
+    """Deletes an HSM user. The response (`Spread`) lists the members that haven't acknowledged the update."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -179,9 +183,11 @@ class RevokeCertificate(HsmRequest, frozen=True, gc=False):
 
 
 class ChangeMember(HsmRequest, frozen=True, gc=False):
-    """Admits, updates or removes a member, with a record signed by the tenant's CA. The response is a `Spread`.
+    """Adds, updates or removes a member of the HSM cluster, with a membership record signed by the tenant's CA.
 
-    A member that learns of its own removal destroys its keys before it responds, unless the record suspends it.
+    A member that learns of its own removal destroys its keys before it responds. The exception is a removal that is
+    marked as a suspension, after which the member stops serving but keeps its keys. The response (`Spread`) lists the
+    members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -314,7 +320,7 @@ class Facts(HsmMessage, frozen=True, gc=False):
 
 
 class TakeFacts(HsmRequest, frozen=True, gc=False):
-    """Pushes new signed records to another member. The response is a `Taken`."""
+    """Pushes new signed records to another HSM node, which acknowledges them with a `Taken` response."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 

@@ -68,9 +68,10 @@ class NextCa(HsmMessage, frozen=True, gc=False):
 
 
 class BeginRotation(HsmRequest, frozen=True, gc=False):
-    """Replaces the CA, the member records and the recovery key in one transaction. The response is a `Done`.
+    """Starts a rotation of the HSM cluster's CA at the receiving member, which passes the rotation on to the others.
 
-    The other members learn of it from this one.
+    In one transaction, the member replaces the CA, the membership records that the CA signs, and the recovery key that
+    protects backups. The response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)

@@ -347,10 +347,11 @@ class Archiver:
                 log.info("archive pruned", place=self.destination.place, objects=removed)
 
     async def _snapshot_after(self, wait_s: float, archive: ArchiveRecord, *, begins_chain: bool) -> float:
-        """Uploads a snapshot that is due, after a delay in which another node may do so.
+        """Uploads a snapshot that is due, but first waits to see whether another node uploads it.
 
-        The leader's delay is `wait_s`, and any other node's is `STAND_IN_S`. It restarts whenever another node makes
-        progress. Returns the seconds until the archiver should run again.
+        The Raft leader waits for `wait_s` seconds, and any other node for `STAND_IN_S`. The wait starts again whenever
+        another node advances the archive. The call doesn't sleep: it returns the seconds until the archiver should run
+        again.
         """
         now, chain = trio.current_time(), archive.chain
         position = archive.epoch, chain and chain.snapshot, begins_chain and chain and chain.end

@@ -171,7 +171,10 @@ class Replay:
         return Keyring(region, held, max(held))
 
     def as_backup(self) -> OpenedBackup:
-        """Returns the state as a backup, which is valid until the directory is removed. Blocking."""
+        """Returns the state that was rebuilt from the archive in the form of a backup, ready to be restored.
+
+        The result is valid only until this replay's working directory is removed. This method blocks.
+        """
         region, disk, state = self._origin.region, self._environment.disk, self._state
         in_use = [one.number for one in load_generations(self.view)]
         for number, key in self.keyring_for(self.view).export():

@@ -62,7 +62,8 @@ log = structlog.get_logger(__name__)
 class LogSource:
     """Gives the archiver access to this node's Raft log, and to the hash of the state at a log index.
 
-    It also tells how far the node wants to erase its log, and up to which index the nodes' state hashes disagreed.
+    It also provides two log indexes: the one up to which the node wants to compact its log, and the one at which the
+    last mismatch between the nodes' state hashes ended.
     """
 
     log: LogStore
@@ -162,9 +163,9 @@ class SegmentWriter:
                 await trio.sleep(backoff.take())
 
     def _due_in_s(self, began: float) -> float:
-        """Returns the time until this node should write a segment, or check again.
+        """Returns the seconds until this node should upload the next Raft log segment, or check for new entries.
 
-        `began` is the time of its last attempt.
+        `began` is the time at which the node's last attempt to upload began.
         """
         archive, view = self._destination.archive(), self._consensus.view
         if archive is None:

@@ -80,7 +80,10 @@ class Timeline:
         return found
 
     async def first_names(self, directory: str, *, after: str = "", count: int) -> list[str]:
-        """Returns the first names in a directory of the timeline that sort after `after`, relative to the timeline."""
+        """Lists up to `count` archived objects in `directory`, starting after the name `after`.
+
+        All names are relative to the directory of this timeline (one archived history of the region).
+        """
         page = await self.store.names(self.prefix + directory, after=after and self.prefix + after, count=count)
         return [name.removeprefix(self.prefix) for name in page]
 

@@ -21,7 +21,10 @@ JITTER_NS: Final = 2 * SECOND
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """A position at which the archived log reaches a given time: the end of the last snapshot or segment before it."""
+    """The position in the archived Raft log that corresponds to a requested time.
+
+    It has the log index and timestamp at which the last snapshot or log segment before that time ends.
+    """
 
     index: LogIndex
     time: int

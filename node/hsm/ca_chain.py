@@ -31,7 +31,10 @@ class CaChain:
 
     @classmethod
     def ending_in(cls, ca: bytes, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
-        """Builds the chain from the `ROTATION` records among these. Raises `RecordRefused` unless it ends in `ca`."""
+        """Builds the history of the tenant's CAs from the records of CA rotations among `records`.
+
+        Raises `RecordRefused` unless the last CA in that history is `ca`.
+        """
         rotations = [record for record in records if record.kind is FactKind.ROTATION]
         first = min(rotations, key=lambda record: record.version, default=None)
         chain = cls(ca if first is None else content_of(first, Rotation).retired_ca)
@@ -74,7 +77,10 @@ class CaChain:
         return self.ids[-1]
 
     def extended(self, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
-        """Adds the rotations that follow the current CA, and ignores other records. Raises `RecordRefused`."""
+        """Returns this sequence of CAs, extended by the CA rotations in `records` that continue from its newest CA.
+
+        Other records are ignored. Raises `RecordRefused` if such a rotation is invalid.
+        """
         chain = self
         for record in sorted((each for each in records if each.kind is FactKind.ROTATION), key=lambda r: r.version):
             rotation = content_of(record, Rotation)
@@ -140,7 +146,10 @@ class CaChain:
         return self.records[self.ids.index(known_id) :] if known_id in self.ids else ()
 
     def successor(self, anchor_id: bytes) -> NextCa | None:
-        """Returns the CA that replaced a region's trust anchor, which `ca_id` identifies."""
+        """Returns the CA that replaced the CA with the id `anchor_id`, or None if no rotation has replaced it.
+
+        A KMS region uses the result to update its trust anchor. Ids are computed by `ca_id`.
+        """
         retiring = (rotation for rotation in self.rotations if ca_id(rotation.retired_ca) == anchor_id)
         return next((NextCa(rotation.ca, rotation.link) for rotation in retiring), None)
 
@@ -158,7 +167,7 @@ def rotation_name(generation: int) -> bytes:
 
 
 def succeeds(next_ca: NextCa, ca: bytes) -> bool:
-    """Whether `ca` has certified the key of the next CA, and that key has signed the next CA's certificate."""
+    """Whether `next_ca` is a valid successor of `ca`: self-signed, with a public key that `ca` has certified."""
     try:
         check_public_key(public_key_of(next_ca.ca))
         has_same_key = public_key_of(next_ca.link) == public_key_of(next_ca.ca)

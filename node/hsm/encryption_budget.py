@@ -28,7 +28,7 @@ ASK_AGAIN_S: Final = 10.0
 
 
 class EncryptionBudget:
-    """Reserves, counts and shares this node's encryption budget."""
+    """Tracks how many more AES-GCM encryptions this node may perform per key, and shares that quota with peers."""
 
     def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, block: int = BLOCK) -> None:
         self._sharing = sharing
@@ -83,7 +83,10 @@ class EncryptionBudget:
             await self._sharing.change_keys([material], lambda _, state: replace(state, left=state.left + shared))
 
     async def share(self, request: ShareEncryptions) -> EncryptionsShared:
-        """Gives half of the remaining budget to another member. It is deducted on disk before the response is sent."""
+        """Gives a peer half of the AES-GCM encryptions that this node may still perform with each requested key.
+
+        The amount is deducted on disk before the response is sent.
+        """
         given: dict[bytes, int] = {}
 
         def give(material: bytes, state: LocalKeyState) -> LocalKeyState:

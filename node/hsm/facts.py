@@ -189,7 +189,7 @@ def _finality(record: Fact) -> tuple[bool, bool, bool]:
 
 
 def is_suspension(record: Fact) -> bool:
-    """Whether a member record removes its member, but lets it keep its keys."""
+    """Whether a membership record suspends an HSM node, which removes the node but lets it keep its keys."""
     try:
         member = content_of(record, SuspensionFact)
     except RecordRefused:
@@ -203,7 +203,7 @@ def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> boo
 
 
 def is_deleted(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:
-    """Whether a replica, which `lookup` reads, has a tombstone for this record."""
+    """Whether the key or object that `fact` describes has a tombstone in the record store that `lookup` reads."""
     tombstone = _TOMBSTONES.get(fact.kind)
     return tombstone is not None and lookup(tombstone, fact.name[:KEY_NAME_BYTES]) is not None
 
@@ -228,7 +228,7 @@ def is_restriction(fact: Fact) -> bool:
 
 
 def has_key(fact: Fact) -> bool:
-    """Whether a record can hold a wrapped key."""
+    """Whether a replicated record is of a kind that can contain wrapped key material."""
     return fact.kind in (FactKind.KEY, FactKind.APPLICATION_OBJECT) or is_kmip_object(fact)
 
 
@@ -252,9 +252,9 @@ def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
 
 
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
-    """Returns a new name for a key's record, so that the member `keeper` can sign the record in its creator's place.
+    """Returns the name under which the HSM node `keeper` signs a key's record again, after the key's creator has left.
 
-    The name of a key's record includes its signer, and this key's creator has left the cluster.
+    The record needs a new name because the name of a key's record includes the node that signed it.
     """
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
     return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))

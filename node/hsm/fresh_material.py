@@ -36,7 +36,8 @@ BATCH: Final = 32
 def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fact]:
     """Returns the versions of a key's material, except new ones that aren't yet cleared for encryption.
 
-    Material that was generated after a rotation is cleared (released) once a backup and all members have it.
+    After a rotation of the cluster's key-wrapping keys (`hsm rotate`), keys get new material. That material is cleared
+    (released) once it is in a backup and on all members.
     """
     return {
         name: record
@@ -57,7 +58,10 @@ class FreshMaterial:
         self._exposed: list[bytes] = []
 
     def exposed_keys(self) -> list[bytes]:
-        """Returns the keys that still encrypt with material from before the last rotation."""
+        """Returns the keys that still encrypt with material from before the last `hsm rotate`.
+
+        Backups from before that rotation reveal such material.
+        """
         state = self._state
         if state.chain.generation and self._place != state.store.last_place:
             self._place = state.store.last_place

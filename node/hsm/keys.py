@@ -146,7 +146,10 @@ class TenantKeys:
             return [error] * len(uses)
 
     async def _prepare(self, request: Encrypt | Decrypt) -> Use:
-        """Selects the material for a request, and returns the token operation. Raises `HsmRefusal`."""
+        """Converts an Encrypt or Decrypt request to an operation for the HSM's token, choosing the key material to use.
+
+        Raises `HsmRefusal`.
+        """
         facts = self._sharing.keys.get(request.key)
         if not facts:
             is_deleted = self._sharing.store.get(FactKind.KEY_DELETED, request.key) is not None
@@ -163,11 +166,13 @@ class TenantKeys:
         return Use(next(iter(facts)), False, request.content, request.aad)
 
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
-        """Returns the versions of a key's material that may encrypt: those wrapped under the latest masking key.
+        """Returns the versions of a key's material that may be used to encrypt.
 
-        Older versions only decrypt, because a backup from before the masking keys were rotated reveals them. An
-        ordinary key uses the latest that it has. The internal key that encrypts KMIP objects must have material under
-        the current masking key, because it protects newly created keys. Raises `HsmRefusal` if no version qualifies.
+        Each version is wrapped under one of the cluster's masking keys, which are rotated. For an ordinary key, the
+        result has the versions whose masking key is the newest among that key's versions. Older versions only decrypt,
+        because a backup from before the rotation reveals them. The internal key that encrypts KMIP objects protects
+        newly created keys, so it may use only versions under the cluster's current masking key. Raises `HsmRefusal` if
+        no version qualifies.
         """
         if key == KMIP_KEY:
             self._sharing.check_may_create_keys()
@@ -180,7 +185,10 @@ class TenantKeys:
         return current
 
     async def _material_to_encrypt_with(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
-        """Selects the material to encrypt with, and charges one encryption to its budget."""
+        """Chooses a version of the key's material, and counts one encryption against its AES-GCM usage limit.
+
+        Returns the version's name in the token.
+        """
         for _ in range(2):
             exhausted: list[HsmRefusal] = []
             for material, fact in list(facts.items()):

@@ -132,7 +132,7 @@ class MembershipCommands:
         return "the log can't be written" if self._log.trouble else ""
 
     def rotation_trouble(self) -> str:
-        """Returns the reason why the last rotation isn't finished at this member, or ""."""
+        """Returns the reason why this member hasn't finished the last rotation of the cluster's CA, or "" if it has."""
         generation = self._sharing.chain.generation
         if self._token.masking_generation < generation:
             return UNFINISHED_TEXT
@@ -208,7 +208,7 @@ class MembershipCommands:
         )
 
     async def change(self, fact: Fact) -> Spread:
-        """Stores and replicates a member record that the officer has signed."""
+        """Adds, updates or removes an HSM node, by storing and replicating its officer-signed membership record."""
         if fact.kind is not FactKind.MEMBER:
             raise HsmRefusal(HsmCode.INVALID, "this is not a member record")
         is_new = NodeId(fact.name.decode(errors="replace")) not in self._sharing.members()

@@ -206,7 +206,10 @@ class HsmNode:
         log.info("HSM node has stopped", node=self.config.node)
 
     async def _maintain_store(self, task_status: trio.TaskStatus[None]) -> None:
-        """Verifies the store daily, and erases deleted records from its files then and at the start."""
+        """Verifies the node's database once a day, and wipes the remains of deleted records from the database's files.
+
+        The wipe runs at startup, and after each verification.
+        """
         await self._erase_deleted()
         task_status.started()
         while True:

@@ -69,7 +69,7 @@ class TenantMissing(Exception):
 
 
 class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
-    """The contents of `officer.sealed`."""
+    """The contents of the encrypted file `officer.sealed`: the CAs' private keys, and the records of CA rotations."""
 
     cluster_id: str
     certificate: bytes
@@ -127,7 +127,10 @@ class Tenant:
         return Tenant(self.cluster_id, authority, (*self.rotations, record), None, True, retired_keys)
 
     def earlier(self, ca: bytes) -> "Tenant | None":
-        """Returns the tenant as it was under a retired CA, or None if that CA's key isn't here."""
+        """Returns the officer's credentials for `ca`, a CA that a rotation has since replaced.
+
+        Returns None if that CA's private key is no longer available in this object.
+        """
         generation = self.chain.cas.index(ca)
         kept = len(self.retired_keys) - (len(self.rotations) - generation)
         if kept < 0:
@@ -142,7 +145,7 @@ class Tenant:
 
     @property
     def signer(self) -> RecordSigner:
-        """The signer for member records."""
+        """The signer that uses the CA's private key, for records such as those that add or remove HSM nodes."""
         return RecordSigner(self.cluster_id, OFFICER, self.authority.private_key)
 
 
@@ -156,7 +159,7 @@ class LogPosition:
 
 @dataclass(slots=True)
 class KnownCluster:
-    """The contents of `members.json`."""
+    """The contents of `members.json`: the officer's cache of the HSM nodes' addresses and audit log checkpoints."""
 
     cluster_id: str = ""
     members: tuple[HsmMember, ...] = ()

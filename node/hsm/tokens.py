@@ -81,7 +81,10 @@ async def explained(error: TokenError, config: HsmConfig, secrets: HsmSecrets | 
 
 
 async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> HsmSecrets:
-    """Tries each of the tenant's PINs once, and returns the secrets with the PINs added. Raises `TokenFailed`."""
+    """Verifies the PKCS #11 PINs that the tenant has supplied, and returns the node's secrets with those PINs added.
+
+    Each PIN is tried only once on the token. Raises `TokenFailed`.
+    """
     settings = _module(config.token)
     if settings is None:
         raise TokenFailed("the software token has no PINs")

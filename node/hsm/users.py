@@ -58,7 +58,10 @@ CONFLICT_TEXT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class UserSnapshot(Generic[U]):
-    """A user's record as it was read at one moment. A write names the snapshot that it was derived from."""
+    """An HSM user's record as it was read at one moment.
+
+    An update passes the snapshot that it is based on, and fails if the stored record has changed since.
+    """
 
     name: str
     version: int
@@ -172,10 +175,11 @@ class PasswordLogins(ABC, Generic[U]):
         return locked
 
     async def _is_right(self, request: LogIn, user: UserFact) -> bool:
-        """Verifies a password, and records a wrong one in `_wrong`.
+        """Whether the login's password is correct.
 
-        A repeated wrong password counts once: it isn't a new guess, but a region's nodes that haven't seen a password
-        change.
+        A wrong password is recorded in `_wrong`, and counts towards locking the user. Repeats of the same wrong
+        password count only once. They aren't new guesses, and typically come from KMS nodes that still use the previous
+        password.
         """
         proof = hmac.digest(self._proof_key, request.password.encode(), "sha256")
         proved = self._proved.get(request.user)
@@ -360,7 +364,11 @@ class Users(PasswordLogins[UserFact]):
             return await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
 
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
-        """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""
+        """Deletes an HSM user, or blocks a KMIP client.
+
+        A KMIP client normally has no user record, so it is blocked by storing a deleted user under its name. Raises
+        `HsmRefusal`.
+        """
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
             base = self._snapshot(name)
             return await self._change_as_officer(base, UserFact(PasswordHash(b"", b""), base.epoch, is_deleted=True))

@@ -114,7 +114,11 @@ class OpenLink:
 
 
 def open_link(state: StateReader, region: str, *, keyring: Keyring, entropy: Entropy) -> OpenLink | None:
-    """Returns the link to `region`, or None if there is no accepted one. Raises KMSInternalException."""
+    """Loads the replication link to `region`, and decrypts its private keys.
+
+    Returns None unless an operator has accepted a link to that region. Raises KMSInternalException if the keys can't be
+    decrypted.
+    """
     own, record = load_region(state), load_link(state, region)
     if own is None or record is None or record.peer is None:
         return None

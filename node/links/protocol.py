@@ -48,7 +48,10 @@ Addresses = Annotated[tuple[_Address, ...], Meta(max_length=ADDRESSES_MAX)]
 
 
 class Open(Struct, frozen=True, array_like=True, tag=1):
-    """Each side's first signed message, which only proves that it has its key."""
+    """The first signed message from each side of a connection between regions.
+
+    Its only purpose is to prove that the sender has its private key for the link.
+    """
 
 
 class Report(Struct, frozen=True, array_like=True, tag=2):
@@ -68,7 +71,7 @@ class Payload(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Failed(Struct, frozen=True, array_like=True, tag=4):
-    """The error with which the server's region rejected a payload."""
+    """The error response with which a region rejects a request from a linked region."""
 
     code: Annotated[str, Meta(pattern=r"\A[A-Za-z]{1,64}\Z")]
     message: str
@@ -142,7 +145,7 @@ class FrameReader:
         self._splitter = FrameSplitter(GREETING_BYTES_MAX)
 
     def allow_payloads(self) -> None:
-        """Raises the size limit, once the other side is authenticated."""
+        """Raises the limit on the size of received frames. Call it once the other region is authenticated."""
         self._splitter.frame_bytes_max = FRAME_BYTES_MAX
 
     async def read(self) -> bytes | None:

@@ -115,7 +115,7 @@ class RegionLinks:
                 await channel.aclose()
 
     async def _use(self, link: LinkRecord, channel: LinkChannel, health: _Health) -> None:
-        """Pings the other region, and replicates to it, until either fails."""
+        """Pings the linked region periodically while replicating keys to it, until a ping or the replication fails."""
         await channel.ping()
         if not health.connected:
             log.info("linked region is connected", peer=link.region)

@@ -55,9 +55,10 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
 
 
 def _awaits_offer(shared: MultiRegion, region: str) -> bool:
-    """Whether a third region began to replicate the key to `region`, but this replica has never heard from `region`.
+    """Whether `region` may still be waiting for the ReplicateKey request that creates its copy of the key.
 
-    The request to create that replica may have been lost, so `region` may not have the key.
+    That is so if the primary, in a third region, has begun to replicate the key to `region`, but the local replica has
+    never heard from `region`. The request may have been lost, so `region` may not have the key.
     """
     if shared.roster is None or shared.config.primary in (shared.region, region):
         return False

@@ -109,7 +109,7 @@ def decode(payload: bytes) -> Message:
 
 
 def batch(messages: Iterable[KeyMessage]) -> Exchange:
-    """Returns as many of the messages as fit into a payload."""
+    """Packs messages into one request or response for a linked region, stopping at a limit on size or count."""
     taken, size = [], 0
     for message in messages:
         taken.append(message)
@@ -124,9 +124,9 @@ def request_for(
 ) -> KeyMessage:
     """Builds the message that sends a multi-Region key's state to `region`.
 
-    The message only identifies the key if it doesn't exist here, or if `region` isn't entitled to its state.
-    `knows_lineage` skips the check of that entitlement. It means that `region` has presented the random id which only
-    holders of the key know, so the state reveals nothing new.
+    If the key doesn't exist here, or `region` isn't entitled to its state, the message has just the account and the key
+    id. `knows_lineage` skips the check of that entitlement. Pass it if `region` has presented the random id (lineage)
+    that only holders of the key know, because the state then reveals nothing new.
     """
     key = load_key(state, key_id)
     if key is None or not is_related(key, account, None):

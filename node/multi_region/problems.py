@@ -1,4 +1,4 @@
-"""Diagnoses the disagreements between related keys that only an operator or the key's owner can end."""
+"""Diagnoses disagreements between a multi-Region key's copies that only an operator or the key's owner can resolve."""
 
 from collections.abc import Iterator
 from enum import Enum
@@ -128,9 +128,9 @@ def lost_copy_of(key: KeyRecord) -> str:
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
-    """Returns the regions that other members share the key with, although this region doesn't.
+    """Returns the regions that this region excludes from a multi-Region key, but that a linked region still includes.
 
-    It leaves out those whose removal is already queued to be sent to those members.
+    A region is left out if its removal is already queued to be sent to the linked regions that include it.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -194,7 +194,11 @@ def _lacks_material(key: KeyRecord) -> bool:
 
 
 def may_be_behind(state: StateReader, key: KeyRecord, backing_key_id: bytes) -> bool:
-    """Whether this region has a reason to think that a related key has encrypted with material that this key lacks."""
+    """Whether another region's copy of this multi-Region key may have encrypted with material that this region lacks.
+
+    The result is true only if there is a sign of that, such as an unfinished restore or a disagreement between the
+    regions.
+    """
     shared = key.multi_region
     if shared is None:
         return False

@@ -102,10 +102,10 @@ class KeyReplicator:
                 await trio.sleep_forever()
 
     async def _note_comparison(self, region: str) -> None:
-        """Records in the log that this leader has compared all keys with `region`.
+        """Records in the Raft log that this leader has compared all multi-Region keys with their copies in `region`.
 
-        It first waits for the keys that are still queued for that region, but only briefly, so that a stuck key can't
-        prevent it.
+        It first waits for `region` to acknowledge the updates that are queued for it. That wait is short, so that one
+        stuck key can't keep the comparison from being recorded.
         """
         view = self._consensus.view
         if region_version(view) < features.FAILBACK.since or is_compared(view, region, view.applied_term):
@@ -169,7 +169,11 @@ class KeyReplicator:
     def _next_keys(
         self, channel: LinkChannel, paused: Iterable[AccountId], *, after: AccountId
     ) -> list[tuple[AccountId, KeyId]]:
-        """Returns queued keys to send, oldest first, taking the accounts in turn from the one after `after`."""
+        """Returns the next batch of multi-Region keys whose queued updates are to be sent to the linked region.
+
+        Accounts are served round-robin, starting with the one that follows the account `after`, and skipping those in
+        `paused`. Within an account, the key that has waited longest comes first.
+        """
         view, region, link = self._consensus.view, channel.region, channel.link
         waiting = [
             account
@@ -240,11 +244,11 @@ class KeyReplicator:
             after = listed.next
 
     def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
-        """Whether `region` has a copy of this key that this region has no record of, as can happen after a restore.
+        """Whether `region` has a copy of this multi-Region key that this region has forgotten, as after a restore.
 
         As proof, `region` must have presented the right `lineage`, a random id that only holders of the key know. The
-        proof is required because this region's next request contains that id, with which any region could pose as a
-        forgotten replica.
+        proof is needed because a true result makes this region send the key's state, which includes that id. Without
+        the proof, a region that never had the key could learn and use the id to pose as a forgotten replica.
         """
         view = self._consensus.view
         key = load_key(view, key_id)
@@ -276,9 +280,10 @@ class KeyReplicator:
                     keys.remove(key)
 
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
-        """Returns the ids of the key's material versions that a request to the linked region would list as known here.
+        """Returns the ids of the key's material versions that this region would tell the linked region it already has.
 
-        If a request leaves this set unchanged, repeating it would fetch nothing new, so the caller can stop.
+        The caller compares this set before and after fetching material. If the set is unchanged, another request would
+        fetch nothing new, so the caller can stop.
         """
         return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)
 

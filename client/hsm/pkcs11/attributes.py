@@ -87,7 +87,7 @@ class Pkcs11Object:
 
     @property
     def is_half_of_pair(self) -> bool:
-        """Whether this public key is stored as part of its private key."""
+        """Whether this is a public key that the HSMs store in one object together with its private key."""
         return self.object_class is CKO.PUBLIC_KEY and self.stored is not None and self.stored.key_type is not None
 
     def is_sensitive(self, attribute: int) -> bool:

@@ -108,7 +108,7 @@ def spec_for(requested: RequestedMechanism | None, function: CKF) -> MechanismSp
 
 
 def pss_parameters(requested: RequestedMechanism, modulus_bytes: int) -> tuple[Hash, int]:
-    """Returns the hash and the length of the salt."""
+    """Validates the application's RSA-PSS parameters, and returns the hash function and the salt's length in bytes."""
     digest, mgf, salt_bytes = requested.parameters
     chosen = _hash_with_mgf1(digest, mgf)
     if MECHANISMS[requested.number].hash not in (None, chosen):
@@ -119,7 +119,7 @@ def pss_parameters(requested: RequestedMechanism, modulus_bytes: int) -> tuple[H
 
 
 def oaep_parameters(requested: RequestedMechanism) -> tuple[Hash, bytes]:
-    """Returns the hash and the label."""
+    """Validates the application's RSA-OAEP parameters, and returns the hash function and the OAEP label."""
     digest, mgf, _source, label = requested.parameters
     if len(label) > DATA_BYTES_MAX:
         raise _invalid(f"an OAEP label has at most {DATA_BYTES_MAX} bytes")
@@ -127,7 +127,7 @@ def oaep_parameters(requested: RequestedMechanism) -> tuple[Hash, bytes]:
 
 
 def gcm_parameters(requested: RequestedMechanism, function: CKF) -> tuple[bytes, bytes]:
-    """Returns the nonce and the additional data."""
+    """Validates the application's AES-GCM parameters, and returns the nonce and the additional authenticated data."""
     nonce, _nonce_bits, aad, tag_bits = requested.parameters
     if len(nonce) != GCM_NONCE_BYTES or tag_bits != 8 * GCM_TAG_BYTES or len(aad) > DATA_BYTES_MAX:
         raise _invalid(f"AES-GCM needs a 12-byte IV, a 128-bit tag, and at most {DATA_BYTES_MAX} bytes of AAD")
@@ -146,7 +146,10 @@ def cbc_iv(requested: RequestedMechanism) -> bytes:
 
 
 def ctr_parameters(requested: RequestedMechanism) -> tuple[bytes, int]:
-    """Returns the first counter block, and the number of blocks until the counter in its last bits overflows."""
+    """Validates AES-CTR parameters, and returns the initial counter block and a limit on the number of blocks.
+
+    The counter is the low bits of that block, and the limit is the number of blocks before the counter overflows.
+    """
     counter_bits, block = requested.parameters
     if len(block) != AES_BLOCK_BYTES or not 0 < counter_bits <= 8 * AES_BLOCK_BYTES:
         raise _invalid("AES-CTR needs a counter of 1 to 128 bits, in a block of 16 bytes")

@@ -105,7 +105,7 @@ class ObjectTable:
         return templates.mechanisms_of(template, key_type) or (self._aes_mechanisms if key_type.is_aes else ())
 
     def generate_pair(self, session: int, family: CKK | None, public: Template, private: Template) -> tuple[int, int]:
-        """Returns the handles of the public and the private key."""
+        """Generates a key pair in the HSMs, and returns the handles of the public and the private key."""
         if public.get(CKA.ALLOWED_MECHANISMS) == private.get(CKA.ALLOWED_MECHANISMS):  # The list applies to the pair.
             public = {key: value for key, value in public.items() if key != CKA.ALLOWED_MECHANISMS}
         templates.check_new(public, CKO.PUBLIC_KEY, family)

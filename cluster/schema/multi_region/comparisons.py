@@ -24,9 +24,10 @@ class ComparisonRecord(Record, frozen=True):
 
 
 class NoteComparison(Body, frozen=True, tag=227):
-    """An internal command that records that the leader of `term` has compared all keys with a linked region.
+    """An internal Raft command that records that the multi-Region keys were compared with a linked region's copies.
 
-    With the term 0, it records that contact with that region was lost.
+    `term` is the Raft term of the leader that compared them all. A `term` of 0 instead records that contact with the
+    linked region was lost, which invalidates the last comparison.
     """
 
     since: ClassVar[int] = features.FAILBACK.since

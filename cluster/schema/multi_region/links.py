@@ -238,7 +238,10 @@ class ConfirmRegionLink(Body, frozen=True, tag=224):
 
 
 class ActivateRegionLink(Body, frozen=True, tag=225):
-    """An internal command that activates a link, once this region has caught up with the linked one."""
+    """An internal Raft command that marks the replication link to another region as active.
+
+    It is proposed once this region has fetched the updates that it had missed from the other region.
+    """
 
     since: ClassVar[int] = features.REGION_LINKS.since
 

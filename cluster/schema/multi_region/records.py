@@ -64,7 +64,7 @@ def is_replica(key: KeyRecord) -> bool:
 
 
 def rotates_itself(key: KeyRecord) -> bool:
-    """Whether this region may start a rotation: the key is no replica, and no rotation is in progress."""
+    """Whether this region may start rotating the key: the key isn't a replica, and no rotation is in progress."""
     if key.multi_region is None:
         return not any(one.is_bound for one in key.held)
     return key.multi_region.is_primary and not key.multi_region.config.pending and not key.multi_region.is_outranked
@@ -92,14 +92,15 @@ def ready_material(key: KeyRecord) -> bytes:
 
 
 def material_ids(key: KeyRecord) -> tuple[bytes, ...]:
-    """Returns the ids of the materials that all related keys must have."""
+    """Returns the ids of the key material versions that every region's copy of this multi-Region key must have."""
     return tuple(one.id for one in key.backing_keys if one.is_required)
 
 
 def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
     """Returns the ids of the key material versions that this key needn't fetch from other regions.
 
-    That includes imported material of which it knows only the id, because a caller must import that in each region.
+    These are the versions that the key has, and imported versions of which it knows only the id. Imported material
+    isn't replicated: a caller must import it in each region.
     """
     return tuple(one.id for one in key.backing_keys if one.is_bound)
 
@@ -155,7 +156,7 @@ def region_key_row(region: str, key_id: str) -> bytes:
 def related_keys(state: StateReader, region: str, *, after: str = "", limit: int) -> list[KeyId]:
     """Returns a page of the ids of multi-Region keys that also exist in `region`, in sorted order.
 
-    That includes keys that no longer count `region` among their regions, although it still has a copy.
+    The list includes keys from which `region` has been removed, if `region` still has its copy.
     """
     prefix = region_key_row(region, "")
     rows = state.scan(Table.RELATED_KEYS, prefix=prefix, after=region_key_row(region, after), limit=limit)
@@ -184,7 +185,10 @@ def remove_update(state: StateWriter, region: str, key_id: KeyId, queued: KeyUpd
 
 
 def queued_accounts(state: StateReader, region: str) -> Iterator[tuple[AccountId, ClusterTime]]:
-    """Yields each account that has keys queued for `region`, with the time of the oldest. Reads one row for each."""
+    """Yields each account that has updates of multi-Region keys waiting to be sent to `region`.
+
+    Each account comes with the time at which its oldest update was queued. Only one row is read per account.
+    """
     prefix = after = region_key_row(region, "")
     while rows := state.scan(Table.UPDATE_QUEUES, prefix=prefix, after=after, limit=1):
         row = rows[0][0][len(prefix) :]
@@ -194,7 +198,10 @@ def queued_accounts(state: StateReader, region: str) -> Iterator[tuple[AccountId
 
 
 def queued_keys(state: StateReader, region: str, account: AccountId, *, limit: int) -> list[KeyId]:
-    """Returns the account's keys that have been queued for `region` the longest."""
+    """Returns up to `limit` of the account's multi-Region keys whose updates wait to be sent to `region`.
+
+    The key that has waited longest comes first.
+    """
     prefix = region_key_row(region, account)
     rows = state.scan(Table.UPDATE_QUEUES, prefix=prefix, limit=limit)
     return [KeyId(row[len(prefix) + _TIME_BYTES :].decode()) for row, _ in rows]

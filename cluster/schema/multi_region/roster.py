@@ -22,9 +22,10 @@ So invented names can't fill the list.
 
 
 class Stage(IntEnum):
-    """The status of a region that was added to a multi-Region key, such as offered a replica, joined or gone.
+    """The status of one region's membership in a multi-Region key.
 
-    The value only increases, unless the region is added to the key again.
+    For example, the region has been offered a replica, has accepted it, or has deleted it. The status only moves to a
+    higher value, unless the region is added to the key again.
     """
 
     OFFERED = 0  # ReplicateKey was called, and the region hasn't accepted yet.

@@ -107,10 +107,11 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether `region` wrote its report about the key after learning of its own latest addition to the key.
+    """Whether `region` already knew that it had been added to the multi-Region key when it wrote `report`.
 
-    An earlier report can't be trusted about membership. It may date from a time when `region` was removed from the key,
-    and had in turn removed all other regions from its own copy.
+    If `region` was added several times, the latest addition counts. The list of regions in an earlier report can't be
+    trusted. That report may date from a time when `region` was removed from the key, and had in turn removed all other
+    regions from its own copy.
     """
     if report.roster is None:
         return True
@@ -142,9 +143,10 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
 
 
 def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
-    """Yields those entries of another region's membership list that this region accepts.
+    """Yields the entries that this region accepts from `sender`'s list of a multi-Region key's regions.
 
-    If a region may have been removed, only the region that added it again is believed about that.
+    An entry may list a region that was, or may have been, removed from the key. Such an entry is accepted only if
+    `sender` itself added that region again, so that second-hand claims can't undo a removal.
     """
     shared, roster = shared_of(key), roster_of(key)
     for entry in reported.entries:
@@ -164,11 +166,11 @@ def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Itera
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
-    """Returns a membership entry from another region, without any false claim that this region (`here`) created it.
+    """Returns a received entry of a key's list of regions, corrected if it falsely credits this region (`here`).
 
-    An entry's `sponsor` is the region that added the member to the key. If that is `here`, but the local entry `known`
-    doesn't confirm it, the member is made its own sponsor. That keeps this region from passing the claim on as its own
-    decision.
+    An entry describes one region, and its `sponsor` field says who added that region to the multi-Region key. If the
+    sponsor is `here`, but the locally stored entry `known` doesn't confirm that, the sponsor is changed to the entry's
+    own region. Otherwise this region would pass the entry on, and others would trust it as this region's decision.
     """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)

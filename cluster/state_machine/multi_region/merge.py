@@ -82,9 +82,9 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
 
 
 def _listed_only_by_sender(key: KeyRecord, report: KeyReport) -> list[str]:
-    """Returns the regions that the sender shares the key with, but this region doesn't.
+    """Returns the regions that hold the multi-Region key according to `report`, but not according to this region.
 
-    It leaves out those whose removal the sender merely hasn't heard of yet.
+    A region is left out if it was removed from the key and the report's sender just hasn't heard of that yet.
     """
     roster, here = roster_of(key), shared_of(key).region
     return [
@@ -141,10 +141,11 @@ def _merge_members_state(
 
 
 def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Returns the key after a report has shown that its sender agrees on the key's primary and materials.
+    """Returns the multi-Region key, updated for a report in which another region agrees on its primary and material.
 
-    If this region has all of the sender's material, a new replica becomes usable, and a sender that was marked as lost
-    takes part in rotations again. If the sender is the previous primary, the change of primary counts as acknowledged.
+    If the report's sender is the previous primary, the change of primary now counts as acknowledged. If this region has
+    all of the sender's key material, two more updates apply. The local key, if it is a new replica, becomes usable. And
+    the sender, if it was marked as lost, loses that mark, so that rotations wait for it again.
     """
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
@@ -228,7 +229,12 @@ def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyRep
 
 
 def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
-    """Returns the key with its primary, materials and scheduled deletion adjusted to its changed list of regions."""
+    """Returns the multi-Region key, updated for a change in the list of regions that hold it.
+
+    A former primary takes its role back if its successor's key is gone. When a region leaves, the ids of material that
+    was imported only elsewhere are forgotten. A deletion that was waiting for replicas is put on hold if they left
+    without being deleted.
+    """
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)
     has_stepped_down = config.handover is not None and config.handover.region == shared.region

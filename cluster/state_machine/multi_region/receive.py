@@ -142,8 +142,9 @@ def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
     """Stores `merged`, the key after another region's report was merged into it. Returns any event to audit.
 
-    If UpdatePrimaryRegion has chosen this replica and `may_decide` is true, it first accepts or refuses becoming the
-    primary. A new replica that has no material yet is deleted instead, if the primary no longer lists it.
+    If UpdatePrimaryRegion has chosen the local replica and `may_decide` is true, the replica first accepts or refuses
+    becoming the primary. A new replica is deleted instead of stored if it has no key material yet and the primary no
+    longer lists it.
     """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:
@@ -158,9 +159,10 @@ def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_dec
 
 
 def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent | None:
-    """Returns the audit event for the most important change that a message made to the key, or None.
+    """Returns the audit event for the most important change that another region's message made to a key, or None.
 
-    `received` is the configuration before this region accepted or refused the role of primary.
+    `key` and `merged` are the multi-Region key before and after the message. `received` is the key's configuration just
+    after the merge, before this region decided on any request in it to become the primary.
     """
     primary, handover = received.primary, received.handover
     # The replay after a restore needs the drops that this region has learnt, as much as its own.
@@ -186,7 +188,10 @@ def _dropped(key: KeyRecord) -> dict[str, int]:
 
 
 def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:
-    """Whether a replica has received rotated key material, which its region bills as a rotation, as for a primary."""
+    """Whether a replica key that already had material has gained a new version of it between `before` and `after`.
+
+    The replica's region bills that as a key rotation, as the primary's region does.
+    """
     return bool(before.backing_keys) and len(bound_ids(after)) > len(bound_ids(before))
 
 

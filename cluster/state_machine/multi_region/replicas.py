@@ -136,7 +136,10 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
 
 
 def _check_member(transition: Transition, key: KeyRecord) -> None:
-    """Raises KMSInvalidStateException if this region was removed from the key, but still lists other regions."""
+    """Raises KMSInvalidStateException if the multi-Region key's other regions have removed this region from the key.
+
+    The error ends once an operator readmits this region there, or removes those regions from the local copy.
+    """
     shared = shared_of(key)
     if shared.others and not shared.is_member:
         raise KMSInvalidStateException(
@@ -160,9 +163,10 @@ def creation_actions(offer: ReplicaOffer) -> tuple[str, ...]:
 
 
 def _authorise_creation(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> None:
-    """Checks that the caller's policies allow it to create the replica.
+    """Checks that the IAM policies of ReplicateKey's caller allow creating a key in the replica's region.
 
-    AWS evaluates the caller's policies in the replica's region. Here only the caller's own region has them.
+    AWS runs this check in the replica's region. Keycluster runs it in the caller's region, because no other region has
+    the caller's policies.
     """
     values: Values = {
         **values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check),

@@ -47,9 +47,9 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 def _reported_config(shared: MultiRegion) -> KeyConfig:
     """Returns the key's configuration (its primary, regions and current material) to send to other regions.
 
-    If this region was removed from the key, it returns a placeholder that loses every conflict. The reason is that the
-    older region version 3 ignores removals: a newly linked region of that version would accept this key's promotion to
-    primary.
+    If this region was removed from the key, it returns a placeholder that loses against every other configuration. The
+    reason is that regions that still run with the rules of release 0.3.0 (region version 3) ignore removals. If the
+    removed copy were promoted to primary, a newly linked region with those rules would accept it as the primary.
     """
     if shared.roster is None or shared.is_member:
         return shared.config

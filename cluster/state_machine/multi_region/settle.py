@@ -87,10 +87,10 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
     """Returns the key with `config.members` recomputed from its roster, the record of added and removed regions.
 
-    The primary's region is always included, and so is the previous primary's during UpdatePrimaryRegion.
-
-    A primary also raises the configuration's revision, because peers on the older region version 3 learn of members
-    only that way. It doesn't if a restore may have lost a later revision (`may_configure` is false).
+    The primary's region is always included, and so is the previous primary's during UpdatePrimaryRegion. If the key is
+    the primary, the configuration also gets a higher revision, because regions that still run with the rules of release
+    0.3.0 learn of members only that way. The revision stays the same if `may_configure` is false, which means that a
+    restore may have lost a later revision.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -110,24 +110,28 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
 
 
 def obtainable_pending(key: KeyRecord) -> bytes:
-    """Returns the id of the new material of the key's pending rotation if this region has that material, or else b"".
+    """Returns the id of the material to which the key is about to rotate, or b"" if this region lacks that material.
 
-    It decides whether a rotation can continue after a region has left the key, perhaps with the only copy of that
-    material. Abandoning the rotation is safe, because nothing was encrypted with the material yet.
+    Callers use it after a region has left the multi-Region key, perhaps with the only copy of that material. A result
+    of b"" makes them abandon the rotation. That is safe, because nothing was encrypted with the material yet.
     """
     pending = shared_of(key).config.pending
     return pending if key.backing_key(pending) is not None else b""
 
 
 def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
-    """Returns the key with its local current and pending material recorded in the configuration for replicas."""
+    """Returns the key with its current and pending material's ids copied to the configuration that replicas follow."""
     held, pending = [one.id for one in key.held], shared_of(key).config.pending
     current = key.current.id if key.backing_keys else b""
     return with_config(key, now, current=current, pending=pending if pending in held else next(iter(held), b""))
 
 
 def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary with a configuration that makes its replicas erase this pending material."""
+    """Returns the primary key with a note that tells its replicas to erase `material`, which is pending rotation.
+
+    The key is returned unchanged while this region catches up after a restore, because the material may have encrypted
+    data since the backup.
+    """
     pending = shared_of(key).config.pending
     # M8. Otherwise: A rotates to imported material, and is restored from before that. A caller deletes the material as
     # pending, and the replicas erase it although it has encrypted data.
@@ -178,10 +182,10 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 
 
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
-    """Returns the key without the disputes that are resolved.
+    """Returns the multi-Region key without its notes of disagreements about membership (disputes) that have ended.
 
-    A dispute records a region with which another member shares the key, although this region doesn't. It is resolved
-    once that region is a member again, or has left the key without an operator removing it.
+    A dispute notes that this region doesn't count some region X among the key's regions, while a third region still
+    shares the key with X. The dispute ends when X is added again, or leaves the key without an operator removing it.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
@@ -222,9 +226,10 @@ def _is_offering(shared: MultiRegion, region: str) -> bool:
 
 
 def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
-    """Whether the key has the current and the pending material that its configuration names.
+    """Whether this region has the current and the pending key material that the multi-Region key's configuration names.
 
-    A new primary may still have to fetch them, and mustn't remove them from the configuration meanwhile.
+    A replica that has just become the primary may still have to fetch that material. Until then, it must not overwrite
+    the ids in the configuration with those of the material that it has.
     """
     config = shared_of(key).config
     known = (b"", *(one.id for record in (key, before) if record is not None for one in record.backing_keys))
@@ -243,9 +248,10 @@ def finishable_rotation(key: KeyRecord) -> bytes | None:
 
 
 def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
-    """Returns the key with its deletion state and date brought up to date.
+    """Returns the multi-Region key with the state and date of its scheduled deletion brought up to date.
 
-    A primary's deletion window begins when it has no replica left, or has handed its role over.
+    A primary stays in PendingReplicaDeletion while it has replicas. Its waiting period begins once it has none left, or
+    once another region has become the primary.
     """
     shared = shared_of(key)
     if key.state not in DELETION_STATES:
@@ -270,9 +276,9 @@ def announces_deletion(key: KeyRecord, version: int) -> bool:
 
 
 def _regions_to_inform(key: KeyRecord, before: KeyRecord | None) -> list[str]:
-    """Returns the regions to inform of a write to the key: its members before and after it.
+    """Returns the other regions to notify of a write to a multi-Region key: all that held it before or after the write.
 
-    In region version 3, a replica only informs the primary.
+    If this region still runs with the rules of release 0.3.0 (region version 3), a replica notifies only the primary.
     """
     states = [shared_of(record) for record in (key, before) if record is not None]
     regions = {states[0].config.primary}

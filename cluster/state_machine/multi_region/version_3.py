@@ -23,9 +23,10 @@ from keycluster.cluster.types import ClusterTime
 
 
 def accepts(key: KeyRecord, body: ReceiveKeyReport, link: LinkRecord) -> bool:
-    """Whether to merge a region's message about a key, which normally requires that the key lists that region.
+    """Whether to merge another region's message about a multi-Region key.
 
-    A restored region may have forgotten a member, so while it catches up, any report of a related key is accepted.
+    Normally the sender must be one of the key's regions. But a restore may have made this region forget a replica. So
+    while this region catches up with the sender, it accepts any message that describes the sender's copy of the key.
     """
     return body.region in shared_of(key).others or (link.state is LinkState.SYNCING and body.report is not None)
 

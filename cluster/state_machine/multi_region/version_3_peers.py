@@ -19,9 +19,10 @@ from keycluster.cluster.wire.errors import AlreadyExistsException
 
 
 def admitted_by(key: KeyRecord, entry: Admission) -> str:
-    """Returns the region that added the entry's region to the key.
+    """Returns the name of the region that added `entry.region` to the multi-Region key.
 
-    Region version 3 didn't record that, but only its primary could add regions.
+    Entries from release 0.3.0 (region version 3) don't record that. For those it returns the primary's region, because
+    only the primary could add regions in that release.
     """
     roster = roster_of(key)
     is_from_version_3 = not entry.sponsor or entry.generation <= roster.horizon
@@ -30,7 +31,7 @@ def admitted_by(key: KeyRecord, entry: Admission) -> str:
 
 
 def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool:
-    """Whether a report from a region on the older version 3 shows that it has accepted the latest ReplicateKey.
+    """Whether a report in release 0.3.0's format shows that its sender has accepted the latest ReplicateKey.
 
     A delayed report from an earlier, deleted replica in that region doesn't count.
     """
@@ -40,11 +41,11 @@ def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool
 
 
 def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Yields the entries of `roster`, one list of a key's regions, that may have been removed from the list `other`.
+    """Compares two copies of a key's list of regions, and yields the entries of `roster` that `other` may have removed.
 
-    The older region version 3 kept no record of removals, so a region's absence from `other` may be the only sign of
-    one. The yielded entries are marked as non-members (UNLISTED). Nothing is yielded if the two configurations show
-    that `other` is merely out of date.
+    Release 0.3.0 (region version 3) kept no record of removals, so a region's absence from `other` may be the only sign
+    of one. The yielded entries are marked as non-members (UNLISTED). Nothing is yielded if `config` is a later revision
+    of `others_config`, because `other` is then merely out of date.
     """
     if other.horizon and not _descends(config, others_config):
         for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
@@ -53,17 +54,19 @@ def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_conf
 
 
 def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
-    """Whether `config` was written with knowledge of the configuration `earlier`.
+    """Whether `config`, a configuration of a multi-Region key, is a later revision in the same history as `earlier`.
 
-    That isn't always so, because forced promotions can fork a key's history.
+    A newer configuration isn't always one, because forcibly promoting a replica to primary can fork the key's history.
     """
     return config.rank > earlier.rank and (not config.promotions or config.rank[:-1] == earlier.rank[:-1])
 
 
 def entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Iterator[Admission]:
-    """Yields the updates that make the key's list of regions match a configuration from a region of version 3.
+    """Yields the entries that bring a multi-Region key's list of regions in line with the list in `config`.
 
-    It adds no region if that could undo a removal.
+    `config` comes from the region `sender`, which runs with the rules of release 0.3.0 (region version 3) and so keeps
+    no record of removals. If `config` lists a region that may have been removed without the sender's knowledge, that
+    one region isn't added.
     """
     shared, roster = shared_of(key), roster_of(key)
     previous, is_ahead = shared.related_in(sender).members, _descends(config, shared.config)
@@ -78,7 +81,7 @@ def entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Itera
 
 
 def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
-    """Returns a key's configuration from a region on the older version 3, with the newer fields filled in.
+    """Fills in the fields that a multi-Region key's configuration lacks if its sender uses release 0.3.0's format.
 
     Their values are inferred from this region's copy of the key.
     """
@@ -90,9 +93,10 @@ def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
 
 
 def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Raises AlreadyExistsException if a primary on the older version 3 replicates to a region removed from the key.
+    """Raises AlreadyExistsException if a primary under release 0.3.0's rules replicates a key back to this region.
 
-    That version can't undo a removal, so without the error the primary would keep waiting for its replica.
+    This applies if this region was removed from the multi-Region key, but still has its copy. That release (region
+    version 3) can't undo a removal, so without the error the primary would keep waiting for its replica.
     """
     if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
         raise AlreadyExistsException(
@@ -102,8 +106,9 @@ def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> No
 
 
 def follows_dropped_primary(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the sender, a region of version 3, would keep following a primary that was removed from the key.
+    """Whether the region that sent `report` would keep obeying a primary that was removed from the multi-Region key.
 
-    That version compares configurations only by rank, and ignores removals.
+    That happens if the sender runs with the rules of release 0.3.0 (region version 3), and its configuration of the key
+    ranks as newer than this region's. That release ignores removals, and always keeps the higher-ranked configuration.
     """
     return report.roster is None and report.config.rank > shared_of(key).config.rank

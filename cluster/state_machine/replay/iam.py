@@ -67,7 +67,10 @@ class Change(NamedTuple):
 
 
 def find_holder(state: StateReader, account: AccountId, noun: str, reference: str) -> Holder | None:
-    """Returns the user, role or group with this name or, after `BY_ID`, this unique id."""
+    """Returns the IAM user, role or group (as `noun` says) that `reference` identifies, or None.
+
+    `reference` is either a name, or the prefix `BY_ID` followed by a unique id.
+    """
     kinds = {"user": (UserRecord, load_user), "role": (RoleRecord, load_role), "group": (GroupRecord, load_group)}
     if noun not in kinds:
         return None
@@ -142,11 +145,12 @@ class IamReplay:
         return self._without_group(is_member=False)
 
     def _without_group(self, *, is_member: bool) -> Change | None:
-        """Returns the change that repeats a user's joining or leaving a group, in a way that grants no access.
+        """Returns the change that repeats, after a restore, a user's joining or leaving an IAM group.
 
-        Either way, the user ends up outside the group, with the group's Deny statements as inline policies. `is_member`
-        is true for leaving and false for joining. Returns None if the user's membership in the restored state differs
-        from `is_member`, because the write is then in effect already.
+        The change must grant no access, yet joining would add the group's Allow statements, and leaving would lift its
+        Deny statements. So in both cases the user ends up outside the group, with the group's Deny statements as inline
+        policies. Pass `is_member=True` to repeat leaving, and False to repeat joining. Returns None if the restored
+        user has already left or joined.
         """
         user, group = self._holder, find_holder(self.state, self._account, "group", self.body.name)
         if not isinstance(user, UserRecord) or group is None or (group.unique_id in user.groups) is not is_member:
@@ -185,7 +189,8 @@ class IamReplay:
     def set_boundary(self) -> Change | None:
         """Returns the change that gives a restored user or role the permissions boundary that it got after the backup.
 
-        If the backup lacks the boundary's policy, the policy is created, but isn't attached to grant permissions.
+        If the backup lacks the managed policy that serves as the boundary, the change also creates that policy. The
+        policy is used only as the boundary, so it grants no permissions.
         """
         holder, arn, document = self._holder, self.body.name, self.body.value
         if holder is None or isinstance(holder, GroupRecord):
@@ -259,7 +264,10 @@ IAM_FINDERS: Final[dict[Revocation, Callable[[IamReplay], Change | None]]] = {
 
 
 def _with_denials(holder: Holder, documents: Iterable[str]) -> Holder:
-    """Adds an inline policy with the Deny statements of each of the valid `documents` that has any."""
+    """Returns the user, role or group with the Deny statements of these policy documents added as inline policies.
+
+    Each document that has Deny statements becomes one inline policy. The documents must be valid.
+    """
     inline = {policy.name: policy for policy in holder.policies}
     for denials in filter(None, map(_denials, documents)):
         name = DENIALS_PREFIX + sha256(denials.encode()).hexdigest()[:12]

@@ -93,7 +93,10 @@ POLICY_KINDS: Final = {
 
 
 class StoredPolicy(NamedTuple):
-    """A policy as the restored region has it, before a restriction that was made after the backup is repeated on it."""
+    """A policy as it is stored in a region that was restored from a backup.
+
+    It is read in order to apply the restrictions that were made to the policy after the backup.
+    """
 
     resource: str
     text: str
@@ -112,7 +115,10 @@ def replay_revocation(transition: Transition, body: ReplayRevocation) -> admin.R
 
 
 def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> Change | None:
-    """Returns the change that puts the revocation into effect, or None if there is nothing to do. Raises KmsError."""
+    """Returns the state change that repeats a revocation which a restore from a backup has undone.
+
+    Returns None if there is nothing to change. Raises KmsError.
+    """
     if not region.held_before:
         raise ConflictException("Revocations can only be replayed between a restore and its confirmation")
     if not 0 <= body.time * SECOND <= commands.TIME_MAX:
@@ -167,7 +173,10 @@ class _Replay:
         return self._changing(key, state=KeyState.DISABLED)
 
     def schedule_key_deletion(self) -> Change | None:
-        """Schedules the key's deletion. A deletion that is already scheduled is never brought forward."""
+        """Returns the change that repeats ScheduleKeyDeletion after a restore, or None if none is needed.
+
+        A deletion that is already scheduled is never moved to an earlier date.
+        """
         key, date = self._key, self._time
         if key is None or (key.deletion_at is not None and date <= key.deletion_at + SAME_DATE_NS):
             return None
@@ -456,9 +465,10 @@ class _Replay:
         return Change(None, lambda transition: put_link(transition.state, narrowed), (self.body.name,))
 
     def drop_replica(self) -> Change | None:
-        """Removes a region from a multi-Region key.
+        """Returns the change that repeats, after a restore, the removal of a region from a multi-Region key, or None.
 
-        It does so even if the key doesn't list that region, because a linked region may report it as a member later.
+        The removal is recorded even if the restored key doesn't list that region. Otherwise a later report from a
+        linked region could add the removed region to the key.
         """
         key, region = self._key, self.body.name
         if key is None or key.multi_region is None:
@@ -515,7 +525,7 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
 
 
 def _put_identity(owner: Holder, transition: Transition) -> None:
-    """Writes a user, role or group of which only policies have changed."""
+    """Stores an updated IAM user, role or group. Only its policies may differ from the stored record."""
     put_holder(transition.state, owner, replacing=owner)
 
 

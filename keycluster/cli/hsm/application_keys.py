@@ -109,7 +109,7 @@ def _read_aes_key(options: argparse.Namespace) -> tuple[KeyType, bytes, bytes]:
 
 
 def _read_private_key(options: argparse.Namespace) -> tuple[KeyType, bytes, bytes]:
-    """Returns the key's type, its PKCS #8 encoding and its public key."""
+    """Reads the private key file to import, and returns the key's type, its PKCS #8 encoding and its public key."""
     content, is_pem = _pem_or_der(read_bytes(options.source, "a private key"))
     path = options.key_passphrase_file
     passphrase = None if path is None else read_secret(path, "Passphrase of the key").encode()
@@ -234,7 +234,11 @@ def _as_json(info: ObjectInfo) -> dict[str, Any]:
 
 
 def _find(listing: Objects, wanted: str, *, or_certificate: bool = False) -> ObjectInfo:
-    """Finds a key by name or label. With `or_certificate`, another object is found if no key matches."""
+    """Returns the key whose unique name (in hex) or label is `wanted`.
+
+    If no key matches and `or_certificate` is true, it returns a matching certificate or other object instead. Raises
+    CommandFailed unless there is exactly one match.
+    """
     named = [each for each in listing.objects if each.name.hex() == wanted.lower()]
     matches = named or [each for each in listing.objects if each.attributes.label == wanted]
     found = [each for each in matches if each.key_type is not None]
@@ -269,7 +273,10 @@ def _find_pair(listing: Objects, wanted: str) -> ObjectInfo:
 
 
 def _certificates_of(key: ObjectInfo, objects: Sequence[ObjectInfo]) -> list[ObjectInfo]:
-    """Returns a key's own certificates, newest first. Other programs may store their issuers' under the same id."""
+    """Returns the certificates that have this key's owner, PKCS #11 id and public key, newest first.
+
+    The id alone isn't enough, because other programs may store the issuing CAs' certificates under the same id.
+    """
     if key.key_type is None or not key.attributes.id:
         return []
     beside = [each for each in objects if (each.owner, each.attributes.id) == (key.owner, key.attributes.id)]
@@ -335,9 +342,10 @@ def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
 
 
 def _revoke(revoke: Callable[[bytes], Spread], names: Sequence[bytes], command: str) -> list[NodeId]:
-    """Calls `revoke` for each object, and returns the members that lack any of the revocations.
+    """Calls `revoke` for each named object, and returns the HSM nodes that haven't acknowledged all of those calls.
 
-    `command` is the command that repeats one, with `{}` for the object's name.
+    Raises CommandFailed if too few nodes have stored a revocation. The error tells the user to retry with `command`, a
+    `keycluster hsm key` subcommand in which `{}` stands for the object's name.
     """
     missing, pending = set[NodeId](), dict[bytes, HsmRefusal]()
     for name in names:

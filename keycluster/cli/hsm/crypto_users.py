@@ -61,7 +61,10 @@ LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their 
 
 
 def enable(options: argparse.Namespace, output: Output) -> int:
-    """Enables application keys in the cluster. Returns exit status 1 if a member still lacks their masking keys."""
+    """Enables keys for crypto users (application keys) in the HSM cluster.
+
+    Returns exit status 1 if a member hasn't received the key-wrapping (masking) keys that it needs to store them.
+    """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         lists = await _user_lists(officer)

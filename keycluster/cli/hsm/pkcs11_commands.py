@@ -72,7 +72,7 @@ def _label(text: str) -> str:
 
 
 def _read(options: argparse.Namespace) -> "tuple[HsmCredentials, str]":
-    """Returns the credentials and the token's label."""
+    """Reads the application's credentials file, and returns the credentials and the label for the PKCS #11 token."""
     from keycluster.client.hsm.credentials import CredentialsError, read_credentials
 
     try:
@@ -129,7 +129,10 @@ def _setup(options: argparse.Namespace, output: Output) -> None:
 
 
 def _blocked_mechanisms(library: str, address: str) -> list[str] | None:
-    """Returns the token's mechanisms that this p11-kit client hides, or None if it can't reach the token."""
+    """Returns the PKCS #11 mechanisms that Keycluster supports, but that p11-kit's client `library` filters out.
+
+    Returns None if the list of mechanisms can't be read through that library.
+    """
     import subprocess
 
     from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS

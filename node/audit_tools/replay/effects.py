@@ -141,7 +141,7 @@ def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
 def _material(record: WriteRecord) -> str:
     """Returns the `keyMaterialId` in an audit record, or "" if it has none.
 
-    It may be absent from records of keys that could have only one version of material.
+    The field may be absent if the key could have only one version of material when the record was written.
     """
     material_id = record.response.get("keyMaterialId") or record.parameters.get("keyMaterialId")
     return material_id if isinstance(material_id, str) else ""
@@ -171,9 +171,9 @@ def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
-    """Returns a step for an audited CreateGrant, which keeps an earlier revocation of that grant from being replayed.
+    """Returns a marker for an audited CreateGrant, so that a restore doesn't repeat an earlier revocation of it.
 
-    The case arises because a named grant gets the same id when it is created again.
+    A revocation can precede the creation because a named grant gets the same id when it is created again.
     """
     grant_id = record.response.get("grantId")
     return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []

@@ -159,9 +159,11 @@ class _History:
         return found.values()
 
     def _causes(self, grant: _Grant) -> Iterator[tuple[Party, _Revocation]]:
-        """Yields the revocations of old access that the new access `grant` may have replaced, each with its principal.
+        """Yields the audited revocations for which `grant`, a write that gave access, may have been the replacement.
 
-        After a restore, revocations are repeated but new access isn't, so that principal is left with neither.
+        An example is the deletion of a user's old access key, if `grant` created a new one. Each revocation comes with
+        the affected principal. A restore repeats revocations but not new access, so that principal is left with neither
+        the old access nor the new.
         """
         party, way = grant.party, grant.way
         for own in self._first(_Way.LOGIN if way is _Way.LOGIN else _Way.PERMISSION, party):
@@ -326,14 +328,19 @@ class _History:
 
 
 def _sets_containing(party: Party) -> tuple[_Way, ...]:
-    """Returns the account-wide sets, such as all users, through which a revocation may affect this principal."""
+    """Returns the wildcards that cover `party`: all principals of its account and, unless it is a role, all users.
+
+    They are used to look up revocations that name no individual, but may have taken access from `party`.
+    """
     return (_Way.ANY_PRINCIPAL,) if party.kind == "role" else (_Way.ANY_PRINCIPAL, _Way.ANY_USER)
 
 
 def _note(found: dict[Party, Lockout], party: Party, revocation: _Revocation, grant: _Grant) -> None:
-    """Records in `found` that `party` is locked out: `revocation` is repeated after a restore and `grant` isn't.
+    """Records in `found` that `party`, a principal or set of principals, may lose its access after a restore.
 
-    Once a cause is known that certainly locks the party out, causes that only might are discarded.
+    The cause is a pair of writes made after the backup. `revocation` took away the party's old access, and is repeated
+    after the restore. `grant` gave the party new access, and isn't repeated. If any such pair is certain to leave the
+    party without access, the pairs that only might are dropped from the party's entry.
     """
     lockout = found.get(party)
     if lockout is None or (revocation.is_certain and not lockout.is_certain):

@@ -47,10 +47,11 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Adds an audited write, if it is trusted, to the history of its key's imported material.
+    """Tracks a key's imported material through one audited write, and returns the write's revocations to repeat.
 
-    Returns the write's revocations (steps). One that deletes material to which the key was rotated is marked
-    `ROTATED_TO`, so that replaying it disables a restored key that predates the rotation.
+    `histories` is updated only if the write's audit record is trusted. If the write deleted material to which the key
+    had been rotated, its revocation is marked `ROTATED_TO`. A key that is restored from before that rotation would keep
+    working without the material, so the mark makes the replay disable the key.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:

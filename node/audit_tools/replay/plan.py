@@ -101,9 +101,10 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether this revocation concerns a policy that names principals, and so depends on users being renamed first.
+        """Whether this revocation must wait until the renames of IAM users have been repeated in the restored region.
 
-        For example, whether a Deny on an ARN locks out an administrator depends on who has that name.
+        That is so if it concerns a policy that names principals. For example, whether a Deny on a user's ARN locks out
+        an administrator depends on which user has that name.
         """
         return self.step.kind in WITH_PRINCIPALS
 
@@ -248,7 +249,8 @@ def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
     """Returns a step for each KMS key that this audited write may leave without an administrator after a restore.
 
-    The step checks the key's policy for one. It is returned even if the operator has chosen not to repeat the write.
+    The step checks that the key's policy still lets somebody administer the key. The step is returned even if the
+    operator has chosen not to repeat the write.
     """
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
@@ -291,7 +293,11 @@ def _link_tasks(writes: Sequence[Write]) -> None:
 
 
 def _inherited(joining: Task, of_group: Task) -> Task:
-    """Returns the task that gives a user the Deny statements of one policy of a group that the backup lacks."""
+    """Returns a task that copies the Deny statements of a group's policy to a user who joined the group.
+
+    It is needed if the group was created after the backup, and so doesn't exist in the restored region. `joining` is
+    the task for the user's joining, and `of_group` the task for the group's policy.
+    """
     step = of_group.step._replace(kind=Revocation.COPY_POLICY_DENIALS, target=joining.step.target)
     return Task(step, joining.event_id, joining.status if of_group.status is Status.TO_REPLAY else Status.UNSIGNED)
 
@@ -366,9 +372,10 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
 
 
 def _keep_one(tasks: Sequence[Task]) -> None:
-    """Marks all but one of these conflicting tasks, whose order is unknown, as superseded.
+    """Chooses which one of several conflicting revocations to repeat after a restore, and marks the rest as superseded.
 
-    Keeps one that cancels a key deletion if there is one, so that no key is destroyed; otherwise the probable last one.
+    The audit trail doesn't prove their order. A CancelKeyDeletion is preferred, so that no key is destroyed. Otherwise
+    the one that probably came last is chosen.
     """
     kept = next((task for task in tasks if task.step.kind is Revocation.CANCEL_KEY_DELETION), tasks[-1])
     for task in tasks:

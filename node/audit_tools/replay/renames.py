@@ -163,7 +163,10 @@ class _History:
         return first if all(other is first for other in others) else None
 
     def resolved(self, found: _Found) -> tuple[Step, ...] | Ambiguous:
-        """Returns a write's steps with unique ids in place of names, or `Ambiguous` if one could hit the wrong user."""
+        """Returns an audited write's revocations, with the names of IAM identities replaced by their unique ids.
+
+        Returns `Ambiguous` instead if repeating one of the revocations after a restore could affect the wrong identity.
+        """
         steps = []
         for step, named in found:
             entities = {name: one for name, one in named.items() if one and self._can_name(name, one)}
@@ -176,15 +179,16 @@ class _History:
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
         """Whether a revocation that is repeated after a restore can identify this user, role or group unambiguously.
 
-        It can't if a user's unique id is unknown, the user isn't to be deleted, and another user may get its name.
+        The result is false only for a user that meets three conditions: its unique id is unknown, it isn't to be
+        deleted, and another user may get its name.
         """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
     def _resolved_step(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
         """Returns the revocation with the names of users, roles and groups replaced by their unique ids.
 
-        Returns None if its target was deleted and has no known id, because by name it could only hit a later identity
-        with the same name.
+        Returns None if the revocation's target was deleted and its id is unknown. Repeating that revocation by name
+        could only affect a different identity that was given the name later.
         """
         is_creation = step.kind in DELETIONS and step.is_undo  # It protects the new entity from a deletion by name.
         for place, name in enumerate(_names(step)):
@@ -204,7 +208,10 @@ class _History:
         return step
 
     def _principal(self, entities: dict[_Name, _Entity], arn: str) -> str:
-        """Returns the ARN with the unique id that it stood for when the policy was written, if that is known."""
+        """Appends to a principal's ARN the unique id of the user or role that had the ARN when the policy was written.
+
+        If the id is unknown, a deleted principal gets a placeholder id, and any other ARN is returned unchanged.
+        """
         name = _name_in(arn)
         entity = _Entity() if name is None else entities[name]
         unique_id = entity.unique_id or (_NO_ID if entity.is_deleted else "")

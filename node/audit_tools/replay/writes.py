@@ -68,9 +68,10 @@ class Moment(NamedTuple):
     """Whether the write's clock period (era) claims to have begun after the present restore."""
 
     def may_precede(self, earlier: "Moment") -> bool:
-        """Whether this write may have happened before `earlier`, although it sorts after it.
+        """Whether this write may really have happened before the write `earlier`, which is sorted ahead of it.
 
-        That is possible if they come from copies of the region that ran side by side.
+        That is possible if the two writes come from copies of the region that ran at the same time, such as the
+        original and one restored from a backup.
         """
         return self.timeline != earlier.timeline and (self.time <= earlier.time or self.is_era_ahead)
 
@@ -87,7 +88,8 @@ class Moment(NamedTuple):
     def is_from(self, restore_time: datetime) -> bool:
         """Whether this write may have been made in the restored region, and not in the original one.
 
-        Audit records from before region version 4 don't say, so their time is compared with `restore_time`.
+        Audit records in the format of release 0.3.0 or earlier don't say which of the two regions wrote them. Such a
+        write counts if its time is `restore_time` or later.
         """
         return self.era == OWN_ERA or (self.era == 0 and not self.is_foreign and self.time >= restore_time)
 

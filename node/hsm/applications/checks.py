@@ -48,9 +48,10 @@ def check_usage(key_type: KeyType, usage: int) -> None:
 
 
 def check_mechanisms(key_type: KeyType, listed: Sequence[int]) -> None:
-    """Raises `HsmRefusal` if mechanisms are listed for a key, but none works with its type.
+    """Raises `HsmRefusal` if a key's CKA_ALLOWED_MECHANISMS (`listed`) has no mechanism that works with `key_type`.
 
-    One is enough, because programs also list mechanisms that no member has, such as key wrapping.
+    An empty list is accepted. So is a list with only one usable mechanism, because applications also list mechanisms
+    that these HSMs don't offer, such as key wrapping.
     """
     if listed and not set(listed) & set(possible_mechanisms(key_type)):
         raise HsmRefusal(HsmCode.INVALID, f"none of the allowed mechanisms works with a key of type {key_type}")
@@ -66,7 +67,11 @@ def key_type_of(public_key: object) -> KeyType | None:
 
 
 def canonical_public_key(key_type: KeyType, public_key: bytes) -> bytes:
-    """Returns the public key of an import in its usual encoding. Raises `HsmRefusal` if it has another type."""
+    """Parses the public half of a key pair that is being imported, and re-encodes it as a DER SubjectPublicKeyInfo.
+
+    Raises `HsmRefusal` if `public_key` is malformed, or isn't a key of type `key_type`. Returns b"" if `key_type` is
+    symmetric.
+    """
     if key_type.is_symmetric:
         return b""
     try:
@@ -104,7 +109,10 @@ def _check_certificate(certificate: bytes) -> None:
 
 
 def check_operation(key_type: KeyType, usage: int, listed: Sequence[int], operation: Operation) -> None:
-    """Raises `HsmRefusal` unless a key of this type, usage and list of mechanisms can perform the operation."""
+    """Raises `HsmRefusal` unless a key may perform `operation`, and the operation's input is valid for the key.
+
+    The key is described by its type, its usage flags, and `listed`, its CKA_ALLOWED_MECHANISMS.
+    """
     mechanism = operation.mechanism
     if mechanism not in _MECHANISMS[key_type]:
         raise HsmRefusal(HsmCode.MECHANISM_INVALID, f"{mechanism} doesn't work with a key of type {key_type}")

@@ -1,4 +1,7 @@
-"""The handlers for the requests of `cluster/wire/hsm_applications.py`. `CommandHandler` checks roles and logs."""
+"""Handles an HSM node's requests about crypto users and their keys (`cluster/wire/hsm_applications.py`).
+
+The caller, `CommandHandler`, checks the client's role and writes the audit log.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -195,7 +198,7 @@ class ApplicationCommands:
 
 
 def subject_of(request: HsmRequest, response: HsmMessage | HsmRefusal | None) -> str:
-    """Returns the object or user that one of these requests refers to, for the log."""
+    """Returns the audit log's description of the key, other object or crypto user that a request concerns."""
     created = (
         f"{response.name.hex()} {response.key_type or response.content_type}"
         if isinstance(response, ObjectInfo)

@@ -86,7 +86,11 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
     # Connections.
 
     def admit(self, client: ClientSession) -> None:
-        """Gives a new connection the role `APPLICATION`, unless that would exceed a limit."""
+        """Accepts a new connection from a crypto user's application, and gives it the role `APPLICATION`.
+
+        Raises `HsmRefusal` if this HSM node has reached its limit on connections, for that user or for all
+        applications.
+        """
         if self.connections[client.name] >= self._connections_per_user_max:
             text = f"this user has reached its limit of {self._connections_per_user_max} connections to this member"
             raise HsmRefusal(HsmCode.THROTTLED, text)
@@ -160,7 +164,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
 def _no_user(client: ClientSession, known: CryptoUserFact | None) -> HsmRefusal:
     """Returns the error for a client whose user doesn't exist.
 
-    It tells a deleted user from one that this member hasn't heard of yet.
+    The error says that the user was deleted if this HSM node knows that. Otherwise it says only that there is no such
+    user, because the node may not have heard of the user yet.
     """
     generations = range(0 if known is None else known.generation, 0, -1)
     if any(client.name == certificate_name(client.user, generation) for generation in generations):

@@ -152,7 +152,10 @@ class ApplicationKeys:
         link_version: int = HSM_LINK_VERSION,
         is_logged_in: bool = True,
     ) -> list[ObjectInfo]:
-        """Lists the account's objects by name, and then those shared with it. None is the officer, who sees all."""
+        """Lists a page of the objects that `account` owns, sorted by name, followed by those shared with it.
+
+        If `account` is None, the caller is the cluster's administrator (the officer), and gets all users' objects.
+        """
 
         def is_listed(name: bytes) -> bool:
             content, attributes = stored[name].content, stored[name].attributes
@@ -297,8 +300,9 @@ class ApplicationKeys:
     ) -> ObjectInfo:
         """Creates a key or other object: stores it in two AZs, and then makes it visible to clients.
 
-        If either step fails, the object is deleted again. One with CKA_DESTROYABLE false is left while its owner
-        exists, because the client's retry may have finished creating it at another member.
+        If either step fails, the object is deleted again. The exception is an object with CKA_DESTROYABLE false whose
+        owner still exists. That object is kept, because the client's retry may have finished creating it at another
+        member.
         """
         await self._masking.require()
         label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
@@ -392,7 +396,8 @@ class ApplicationKeys:
     def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
         """Signs a new version of a replicated record, with a version number that is based on the current time.
 
-        Members before version 4 of the HSM link protocol rely on that number alone to order a revocation and a grant.
+        Members older than version 4 of the HSM link protocol use only that number to decide which came last: the
+        granting of some access, or its revocation.
         """
         known = self._sharing.store.get(kind, name)
         steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
@@ -470,7 +475,10 @@ class ApplicationKeys:
         return spread
 
     def _viewers(self, names: Iterable[bytes]) -> set[Account]:
-        """Returns the owners of these objects, and the users that they, or a certificate's key, are shared with."""
+        """Returns the crypto users who can see these objects: the owners, and the users they have shared them with.
+
+        A certificate counts as shared with every user that its key is shared with.
+        """
         by_name, viewers = self._objects.by_name, set[Account]()
         affected = [by_name[name] for name in names if name in by_name]
         for owner in {owner_of(each.content) for each in affected if each.content}:
@@ -512,7 +520,11 @@ class ApplicationKeys:
         return True
 
     async def share(self, account: Account, name: bytes, other: Account, *, is_shared: bool) -> Spread:
-        """Shares a key or revokes that, as its owner. A recipient may revoke its own share."""
+        """Gives the crypto user `other` access to the key `name`, or revokes that access if `is_shared` is false.
+
+        The caller, `account`, must own the key. As an exception, a user may give up its own access to somebody else's
+        key.
+        """
         if is_shared or other != account or not self.was_shared(account, name):
             if self._find(account, name, must_own=True).key_type is None:
                 raise HsmRefusal(HsmCode.INVALID, "only keys are shared: a certificate comes with the key of its id")
@@ -527,10 +539,10 @@ class ApplicationKeys:
         return self._durable(await self._others.spread(record, *permission.records(self._sharing.store)))
 
     async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
-        """Gives the crypto user `other` access to a key, and then fixes the label and id under which it sees the key.
+        """Shares a key with the crypto user `other`, and then finalises the PKCS #11 label and id that `other` sees.
 
-        If too few members are reachable for the second step, the label and id stay provisional, and lose any conflict
-        with another shared key. That raises no error, because the access is already in effect.
+        If too few members are reachable to finalise them, they stay provisional: another shared key with the same label
+        or id takes precedence. No error is raised in that case, because `other` can already use the key.
         """
         if not self._objects.by_name[name].is_shared_with(other):
             await self._others.require_current("the key wasn't shared")
@@ -558,8 +570,8 @@ class ApplicationKeys:
     async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
         """Stores and returns the record that gives the crypto user `other` access to a key.
 
-        If that user has access already, the existing record is returned. A new version could override a concurrent
-        revocation, and bring the key back under its old label and id.
+        If that user has access already, the existing record is returned and nothing is written. Writing a new version
+        could override a concurrent revocation, and show the user the key again under its old label and id.
         """
         has_names, record_name = await self._may_record_names(), name + other.name.encode()
         key = self.visible(account, name)
@@ -579,11 +591,11 @@ class ApplicationKeys:
         return record
 
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
-        """Deletes an object as its owner, or as the officer if `account` is None.
+        """Deletes an object on behalf of its owner `account`, or of the cluster's administrator (the officer) if None.
 
-        With `force`, the officer can delete one that has CKA_DESTROYABLE false. An owner gets `HsmRefusal` if too few
-        members have stored the deletion. The officer doesn't, because its client forwards the deletion to further
-        members and then checks that itself.
+        With `force`, the officer can delete an object that has CKA_DESTROYABLE false. An owner gets `HsmRefusal` if too
+        few members have stored the deletion for it to be durable. The officer gets no such error, because the officer's
+        client forwards the deletion to further members and then checks durability itself.
         """
         if account is None or name in self._objects.owned[account]:
             await self._record_names(self._viewers([name]))
@@ -700,7 +712,10 @@ class ApplicationKeys:
 
 
 def _object_name(label: bytes, account: Account, nonce: bytes, member: NodeId) -> bytes:
-    """Derives a name that no other account or member can produce, so that no object can replace or delete another."""
+    """Derives a new object's unique name, by hashing `label`, its owner, the client's nonce and the creating HSM node.
+
+    No other owner or node can produce the same name, so creating an object can't replace or delete somebody else's.
+    """
     return hashlib.sha256(msgspec.msgpack.encode((label, *account, nonce, member))).digest()[:KEY_NAME_BYTES]
 
 

@@ -36,10 +36,12 @@ def is_confirmed(version: int) -> bool:
 
 
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
-    """Returns the version number for an update of an object's attributes. Of concurrent updates, the highest wins.
+    """Returns the version number for an update of an object's attributes.
 
-    The number follows the clock, and its lowest bits hold `stage`. `is_stepping` adds a large step, so that an update
-    such as a new restriction beats every concurrent one without that step, even a later one.
+    Among concurrent updates, the highest number wins. The number is based on the time `now_ms`. Its lowest bits hold
+    `stage`, which says how far the update has been replicated. Pass `is_stepping` for an update that must win, such as
+    one that sets CKA_DESTROYABLE to false. The number then rises by a large constant, so it beats even later concurrent
+    updates that lack the constant.
     """
     steps, time = divmod(version, RESTRICTION_STEP)
     time = max(now_ms, time + STAGES)
@@ -75,7 +77,10 @@ def check_update(old: Attributes, new: Attributes) -> None:
 
 
 def protections(attributes: Attributes) -> set[tuple[str, int]]:
-    """Returns the restrictions that are in force on an object. An update that adds one must reach every member."""
+    """Returns the PKCS #11 flags that restrict an object or its public key, such as CKA_DESTROYABLE false.
+
+    An update that adds such a flag must reach every member of the cluster.
+    """
     extra = read_extra(attributes)
     found = {("own", flag) for flag in restrictions(extra.attributes)}
     found |= {("public key", flag) for flag in restrictions(extra.public_key)}
@@ -107,7 +112,10 @@ def _check_not_loosened(before: Chosen | None, after: Chosen) -> None:
 
 
 def _with_names(attributes: Attributes, public_key: Chosen | None) -> Chosen:
-    """Returns a public key's attributes, with its private key's label and id unless it has its own."""
+    """Returns a public key's PKCS #11 attributes, with the private key's label and id as defaults.
+
+    `attributes` belongs to the private key.
+    """
     return {CKA.LABEL: attributes.label.encode(), CKA.ID: attributes.id, **(public_key or {})}
 
 

@@ -49,9 +49,10 @@ class SharedObject(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """A key or certificate that is shared with a user, and the label and id that it would like to appear under.
+    """A key or certificate that is shared with a crypto user, with the PKCS #11 label and id proposed for it.
 
-    If two of them conflict, the one that sorts first, which is the older, gets the label or id.
+    If two shared objects ask for the same label or id, the one that was shared earlier gets it. Offers sort in that
+    order.
     """
 
     since: int
@@ -82,7 +83,11 @@ class SharedViews:
 
 
 def shared_view(objects: ApplicationObjects, recipient: Account, *, without: bytes = b"") -> dict[bytes, SharedObject]:
-    """Returns the keys that are shared with an account and their certificates, by name, in the order of listing."""
+    """Returns the keys that other crypto users have shared with `recipient`, and those keys' certificates.
+
+    The result is keyed by each object's unique name, in the order in which `recipient` lists them. The key named
+    `without` is left out.
+    """
     offers = sorted((each for each in _offers(objects, recipient) if each.key != without), key=lambda offer: offer[:3])
     if not offers:
         return {}
@@ -121,7 +126,11 @@ def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes
 
 
 def provisional_names(objects: ApplicationObjects, recipient: Account, name: bytes) -> SharedNames | None:
-    """Returns a shared key's labels and id if they still await confirmation, or else None."""
+    """Returns the PKCS #11 labels and id under which `recipient` sees the shared key `name`, if they aren't final yet.
+
+    They become final once they have been checked against keys that were shared concurrently. Returns None after that,
+    or if the key isn't shared with `recipient`.
+    """
     stored = objects.by_name.get(name)
     names = stored.shares[recipient.name].names if stored and stored.is_shared_with(recipient) else None
     return names if names and names.since >= PROVISIONAL else None
@@ -132,8 +141,8 @@ def confirmed_names(
 ) -> SharedNames:
     """Returns the final PKCS #11 labels and id under which `recipient` sees a key that was just shared with it.
 
-    The key keeps those of its `provisional` ones that no other object has taken meanwhile. In later conflicts it yields
-    to all keys whose labels were final before.
+    `provisional` has the values that were chosen when the key was shared. The key keeps each value that no other object
+    has taken since. If it later conflicts with another shared key, the key whose values became final first wins.
     """
     times = (shared.since for shared in shared_view(objects, recipient).values() if shared.since < PROVISIONAL)
     since = max([now, *(time + 1 for time in times)])  # Another member's clock may be ahead.
@@ -168,10 +177,10 @@ def _free_names(
 def names_to_record(
     objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
 ) -> dict[bytes, SharedNames]:
-    """Returns the labels and id under which `recipient` now sees each shared key, where the stored ones differ.
+    """Finds the keys shared with `recipient` whose stored labels or id are outdated, and returns the current ones.
 
-    They differ if the key has lost a label or id to another object. Store them before that object is deleted or
-    relabelled, or the shared key would get the label or id back.
+    A shared key's label or id is replaced when another object that `recipient` sees takes the same value. Store the
+    result before that other object is deleted or relabelled, or the shared key would get its old label or id back.
     """
     certificates = defaultdict(list)
     for name, (key, attributes, since) in view.items():
@@ -186,7 +195,10 @@ def names_to_record(
 
 
 def has_free_handle(objects: ApplicationObjects, recipient: Account, name: bytes) -> bool:
-    """Whether the key's PKCS #11 handle differs from those of all the recipient's objects, so that it can be shared."""
+    """Whether the key `name` can be shared with the crypto user `recipient` without a clash of PKCS #11 handles.
+
+    A handle is derived from part of an object's name, so another object that `recipient` sees could have the same one.
+    """
     others = (*objects.owned[recipient], *shared_view(objects, recipient))
     return all(other == name or other[-HANDLE_BYTES:] != name[-HANDLE_BYTES:] for other in others)
 
@@ -205,9 +217,10 @@ class _Claims:
                     self._own[selector].append(stored.content.public)
 
     def is_own(self, selector: Selector, key: ObjectFact) -> bool:
-        """Whether one of the recipient's own objects has this label or id.
+        """Whether the user that `key` is shared with already owns an object with this label or id (`selector`).
 
-        The recipient's certificate for the shared key itself doesn't count: it must have that key's id.
+        That user's own certificate for `key` is ignored, because PKCS #11 programs expect a certificate to have the
+        same id as its key.
         """
         return not all(key.public and key.public in each for each in self._own.get(selector, ()))
 
@@ -216,15 +229,19 @@ class _Claims:
             self._sharers[selector] = owner_of(offer.content)
 
     def claim(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
-        """Reserves a label or id for a shared key or its certificate. Returns False if it is taken."""
+        """Reserves a PKCS #11 label or id for a shared key or its certificate, in the view of the user who receives it.
+
+        Returns False if that user's own objects, or objects shared by a different owner, already use the value.
+        """
         selector = _selector(attribute, value)
         return not self.is_own(selector, key) and self._sharers.setdefault(selector, owner_of(key)) == owner_of(key)
 
 
 def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: ObjectFact) -> Attributes:
-    """Returns a shared object's attributes as the recipient sees them, replacing labels and ids that are taken.
+    """Returns the attributes of a shared key or certificate, as shown to the crypto user that it is shared with.
 
-    For a certificate, `shown_key` has its key's attributes.
+    If that user already sees a key's label or id on another object, the key's unique name is shown in its place. A
+    certificate falls back on the label and id of its key, whose attributes are passed as `shown_key`.
     """
     wanted, public_label = offer.attributes, None
     label, id_ = (offer.name.hex(), offer.name) if shown_key is None else (shown_key.label, shown_key.id)
@@ -239,11 +256,11 @@ def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: 
 
 
 def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
-    """Returns a copy of a shared object's attributes with the given label, id and public key's label.
+    """Returns the attributes to show to the user that an object is shared with: `stored`, with other labels and id.
 
-    `stored.extra`, the encoded further PKCS #11 attributes, can hold labels and ids too. Those are removed, because the
-    client library would show them instead. The copy always has a public key object, even if the owner destroyed its
-    own.
+    `public_label` is the label for the public half of a key pair. `stored.extra`, which encodes the remaining PKCS #11
+    attributes, can hold labels and ids too. Those are removed, because the client library would show them instead of
+    the new ones. The user always sees a key pair's public half, even if the owner has destroyed that half for itself.
     """
     extra = read_extra(stored)
     public_key = _without_names(extra.public_key or {})
@@ -276,9 +293,10 @@ def _offers(objects: ApplicationObjects, recipient: Account) -> list[_Offer]:
 
 
 def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: list[_Offer]) -> list[_Offer]:
-    """Returns the owner's certificates that `recipient` may see because they belong to these shared keys.
+    """Returns the certificates that the crypto user `recipient` may see because their keys are shared with it.
 
-    The keys must have one owner, and be sorted oldest first: a certificate that matches several goes with the first.
+    `keys` lists the shared keys, which must all have the same owner. It must be sorted oldest first, because a
+    certificate that matches several keys is assigned to the first.
     """
     offers, certificates = [], _certificates(objects, owner_of(keys[0].content))
     by_id: dict[bytes, tuple[_Offer, bool]] = {}

@@ -224,7 +224,10 @@ class AutomaticBackups:
         return _WrittenBackup(name, len(content), digest, snapshot.contents, place, time // SECOND, trio.current_time())
 
     async def _is_intact(self, store: ObjectStore, last: _WrittenBackup) -> bool:
-        """Whether a restore would find this backup. It is read back when it is new, and then hourly."""
+        """Whether this member's latest automatic backup, `last`, is still in the store and undamaged.
+
+        Every call checks the store's listing. The content is read back only when the backup is new, and then hourly.
+        """
         if [each.name for each in await self._list(store, self._state.me.node, start=last.name)] != [last.name]:
             return False
         if trio.current_time() - last.read_at < HOUR_S:

@@ -48,9 +48,10 @@ def member_directory(cluster_id: str, node: str) -> str:
 
 
 def id_prefix(generation: int, earlier: Sequence[ListedBackup]) -> bytes:
-    """Returns the first bytes of the next automatic backup's id: `generation`, and the next sequence number.
+    """Returns the first bytes of the next automatic backup's id, which encode `generation` and a sequence number.
 
-    `earlier` lists the member's existing backups in order. Raises `ObjectStoreFailed` if the numbers are used up.
+    `generation` is the number of CA rotations so far. The sequence number follows that of the last backup in `earlier`,
+    the member's existing backups in order. Raises `ObjectStoreFailed` if the sequence numbers are used up.
     """
     if earlier and earlier[-1].sequence >= SEQUENCE_MAX:
         raise ObjectStoreFailed(f"no name can follow {earlier[-1].name}: delete it")
@@ -83,9 +84,11 @@ async def list_backups(store: ObjectStore, directory: str, *, start: str = "") -
 
 
 def expired(backups: Sequence[ListedBackup], *, now_s: float, keep_days: int) -> Iterator[str]:
-    """Yields the names to delete. A backup's age counts from its replacement, so the newest never expires.
+    """Yields the names of a member's automatic backups that are due for deletion.
 
-    After a day only the first and the last of each hour stay, because a busy member writes thousands a day.
+    A backup is kept for `keep_days` from the time that the next one was written, so the newest never expires. Backups
+    are also thinned out after one day, to the first and the last of each hour, because a busy member writes thousands a
+    day.
     """
     replaced_s, previous_hour = 0.0, None
     for backup, successor in pairwise(backups):

@@ -1,4 +1,7 @@
-"""The handlers for the requests of `cluster/wire/hsm_custody.py`. `CommandHandler` checks roles and logs."""
+"""Handles an HSM node's requests about backups and M-of-N approval (`cluster/wire/hsm_custody.py`).
+
+The caller, `CommandHandler`, checks the client's role and writes the audit log.
+"""
 
 from contextlib import suppress
 from typing import Final
@@ -82,7 +85,7 @@ class CustodyCommands:
         }
 
     def subject_of(self, request: HsmRequest, response: HsmMessage | HsmRefusal | None) -> str:
-        """Returns the subject of a request for the log, or "" if it isn't one of these requests."""
+        """Returns the audit log's details for a request about backups or M-of-N approval, or "" for any other."""
         if isinstance(request, SubmitApprovals):
             return self.gate.subject_of(request)
         if isinstance(request, SetQuorum):
@@ -110,7 +113,10 @@ class CustodyCommands:
         return await self._others.spread(await self._say_now(FactKind.QUORUM, RECORD_NAME, content))
 
     async def _say_now(self, kind: FactKind, name: bytes, content: bytes) -> Fact:
-        """Stores a record whose version is the time in seconds, so that the later of two concurrent updates wins."""
+        """Signs and stores a replicated record, with the current Unix time in seconds as its version number.
+
+        The higher version wins a conflict, so the later of two concurrent updates prevails.
+        """
         known = self._state.store.get(kind, name)
         leap = max(1, self._clock.wall() // SECOND - (0 if known is None else known.version))
         return await self._state.say(kind, name, content, leap=leap)

@@ -81,7 +81,11 @@ def generate_recovery_key(
 def open_recovery_key(
     record: RecoveryKeyFact, shared: OpenRecoveryKey, *, cluster_id: str, ca: bytes, entropy: Entropy
 ) -> RecoveredSecrets:
-    """Decrypts the private keys. Raises `RecordRefused` unless these shares were created for this cluster and CA."""
+    """Decrypts the private keys that a restore needs: the RSA key that opens backups, and the key of the tenant's CA.
+
+    `shared` is the key that was reconstructed from the custodians' secret shares. Raises `RecordRefused` unless those
+    shares were created for this cluster and CA.
+    """
     try:
         if hmac.compare_digest(record.tag, _tag(record, shared.authentication_key, cluster_id, ca)):
             content = entropy.unwrap(record.sealed, key_pair=shared.key_pair, info=LABEL)

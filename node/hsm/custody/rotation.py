@@ -1,4 +1,7 @@
-"""The handlers for the requests of `cluster/wire/hsm_rotation.py` (docs/internals/decisions/hsm-rotation.md)."""
+"""Handles the requests that rotate an HSM cluster's CA and its key-wrapping (masking) keys.
+
+`cluster/wire/hsm_rotation.py` defines the requests, and docs/internals/decisions/hsm-rotation.md has the design.
+"""
 
 from collections.abc import Collection, Mapping
 
@@ -44,7 +47,10 @@ from keycluster.node.hsm_link import HsmMember
 
 
 class RotationCommands:
-    """Replaces the CA and the masking keys. All handlers may raise `HsmRefusal`, `RecordRefused` or `TokenError`."""
+    """Handles the requests that rotate an HSM cluster's CA and its masking (key-wrapping) keys.
+
+    All handlers may raise `HsmRefusal`, `RecordRefused` or `TokenError`.
+    """
 
     def __init__(
         self,

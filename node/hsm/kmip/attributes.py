@@ -269,7 +269,7 @@ def with_value(attributes: tuple[Attribute, ...], name: str, value: Item) -> tup
 
 
 def overridden(attributes: tuple[Attribute, ...], overrides: tuple[Attribute, ...]) -> tuple[Attribute, ...]:
-    """Replaces all instances of the attributes that `overrides` has, and adds those that are new."""
+    """Returns `attributes` merged with `overrides`, which replace all existing attributes of the same names."""
     names = {each.name for each in overrides}
     return (*(each for each in attributes if each.name not in names), *overrides)
 

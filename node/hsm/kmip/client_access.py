@@ -144,10 +144,10 @@ class ClientAccess:
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
     async def _upgrade_advice(self) -> str:
-        """Returns a message naming the members to upgrade before certificates can be revoked, or "".
+        """Returns a message that names any HSM nodes too old to enforce certificate revocations, or else "".
 
-        It also returns "" if the cluster already has a revocation, because nothing is then replicated to members that
-        are too old to enforce it.
+        The check is skipped, and "" returned, if the cluster already stores a revocation. Replication to such nodes has
+        then stopped anyway.
         """
         if self._store.has_revocations:
             return ""

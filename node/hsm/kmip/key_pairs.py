@@ -142,7 +142,10 @@ async def _failed_attempt(call: Call, private: Attributes, public: Attributes) -
 
 
 async def _check_new(call: Call, private: Attributes, public: Attributes) -> None:
-    """Raises `KmipRefusal` unless the names are free and the owner may have two more objects."""
+    """Checks that a KMIP client may create a key pair whose two halves have these attributes.
+
+    Raises `KmipRefusal` if a Name attribute is already in use, or if two more objects would exceed the owner's limit.
+    """
     names = [set(marks(each for each in half if each.name == Name.NAME)) for half in (private, public)]
     if names[0] & names[1]:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "the private and the public key need different names")
@@ -165,7 +168,7 @@ async def _generate(call: Call, key_type: KeyType, private: Attributes, public: 
 
 
 async def _store(call: Call, private_key: ManagedObject, attributes: Attributes) -> str:
-    """Stores both objects in two AZs, and returns the public key's identifier."""
+    """Stores the KMIP objects for a new private key and its public key in two AZs, and returns the public key's id."""
     keeper, owner = call.keeper, call.client.owner
     uid = linked(private_key.attributes, LinkType.PUBLIC_KEY)
     assert uid is not None

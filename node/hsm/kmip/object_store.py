@@ -80,15 +80,18 @@ class ManagedObjectStore:
         await self._shared.create(objects)
 
     async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
-        """Replicates an object that is already revoked or destroyed here to enough members to make that durable.
+        """Makes a KMIP object's revocation or destruction durable, by replicating it from this member to enough others.
 
-        `weight` says which of these updates is meant. Returns True if an earlier request for it had failed on this
-        member for lack of copies, and has thus succeeded only now.
+        `weight` says whether the revocation or the destruction is meant. Returns True if this call has completed an
+        earlier request, which had failed on this member because too few members stored the update.
         """
         return await self._shared.confirm(kept.uid, weight)
 
     async def store(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
-        """Updates the object, and returns once it is on disk in two AZs."""
+        """Stores an updated KMIP object, and returns once it is on disk in two AZs.
+
+        `weight` is the amount by which the object's version rises, which decides between concurrent updates.
+        """
         await self._shared.put(kept, weight)
 
     async def record_end_date(self, uid: str, name: str, until_s: int) -> None:
@@ -128,7 +131,10 @@ class ManagedObjectStore:
         return str(uuid.UUID(bytes=self._entropy.random_bytes(16), version=4))
 
     async def new_private_key(self, key_type: KeyType) -> bytes:
-        """Generates a private key (PKCS #8, DER) outside the token, which never releases one."""
+        """Generates a private key that a client may export, and returns it as PKCS #8 (DER).
+
+        The key is generated in this process, because the HSM's token never releases a private key.
+        """
         self.host.charge()
         return await self.host.compute(partial(new_material, key_type, self._entropy))
 

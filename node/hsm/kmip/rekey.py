@@ -65,7 +65,11 @@ def _check(old: ManagedObject, given: tuple[Attribute, ...]) -> None:
 
 
 def _inherited(old: ManagedObject, *, now_s: int, offset_s: int | None) -> tuple[Attribute, ...]:
-    """Returns the attributes that the replacement copies. An offset moves all dates along with the activation."""
+    """Returns the attributes that the new key of a KMIP ReKey operation inherits from the key `old`.
+
+    If `offset_s` is given, the new Activation Date is that many seconds from now, and the other lifecycle dates move by
+    as much as the Activation Date has.
+    """
     skipped = {Name.LINK, Name.ORIGINAL_CREATION_DATE}
     if old.value(Name.REVOCATION_REASON) is not None:  # Revoke set this date, and applies only to the old key.
         skipped.add(Name.DEACTIVATION_DATE)
@@ -87,7 +91,11 @@ def _inherited(old: ManagedObject, *, now_s: int, offset_s: int | None) -> tuple
 
 
 async def _replacement(call: Call, old: ManagedObject, attributes: tuple[Attribute, ...]) -> ManagedObject:
-    """Returns a new key that isn't stored yet, or the one that an earlier, failed request has left."""
+    """Returns the key that replaces `old` in a KMIP ReKey operation.
+
+    If an earlier, failed ReKey has left a replacement, that one is reused. Otherwise a key is generated, but not
+    stored.
+    """
     others = await namesakes(call, attributes)
     for other in others:
         if linked(other.attributes, LinkType.REPLACED) == old.uid:

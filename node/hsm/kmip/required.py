@@ -44,9 +44,10 @@ _MALFORMED: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVe
 async def completed(
     keeper: ManagedObjectStore, kept: ManagedObject, names: Collection[str] | None = None
 ) -> ManagedObject:
-    """Returns the object with all required attributes, or at least those in `names`. The result is never stored.
+    """Returns a copy of the object with the attributes added that KMIP requires, but that aren't stored with it.
 
-    Decrypts the object only if one of them needs its content. Raises `HsmRefusal` or `KmipRefusal`.
+    If `names` is given, attributes outside that list may still be missing. The copy is never stored. The object is
+    decrypted only if a wanted attribute must be derived from its content. Raises `HsmRefusal` or `KmipRefusal`.
     """
     derived: dict[str, Item] = {}
     if kept.kind is not ObjectType.OPAQUE_OBJECT and kept.value(Name.USAGE_MASK) is None:

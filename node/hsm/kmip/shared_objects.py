@@ -138,11 +138,11 @@ class SharedObjects:
             raise _too_few_copies()
 
     async def confirm(self, uid: str, weight: VersionStep) -> bool:
-        """Sends a revoked or destroyed object to all members. Raises `HsmRefusal` if too few store it to be durable.
+        """Sends a KMIP object's revocation or destruction to all members, to make sure that it is durable.
 
-        Call it before telling a client that the object is already revoked or destroyed. `weight` says which of these
-        updates is meant. Returns True if an earlier request for it had failed on this member, and has thus succeeded
-        only now.
+        Call it before telling a client that the object is already revoked or destroyed. `weight` says which of the two
+        is meant. Returns True if this call has completed an earlier request that had failed on this member. Raises
+        `HsmRefusal` if too few members store the update.
         """
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None

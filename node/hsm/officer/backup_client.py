@@ -63,7 +63,10 @@ async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, st
 
 @asynccontextmanager
 async def upgraded_link(officer: Officer, *, since: int = hsm_features.BACKUPS.since) -> AsyncIterator[OfficerLink]:
-    """Connects to a member. Raises `OfficerFailed` if a member's link version is below `since`."""
+    """Connects to any member of the HSM cluster, after checking that the members are recent enough for a feature.
+
+    Raises `OfficerFailed` if any responding member's version of the HSM link protocol is below `since`.
+    """
     statuses = (await officer.ask_living(read_status)).received
     if outdated := [node for node, status in statuses.items() if status.link_version < since]:
         raise OfficerFailed(
@@ -102,7 +105,10 @@ async def fetch_backup(
 
 
 async def confirm_backup(officer: Officer, header: BackupHeader) -> Mapping[NodeId, str]:
-    """Tells a backup's member that the file is on disk, so that its keys count as backed up. Returns any failure."""
+    """Tells the HSM node that produced a backup that the file is saved, so that the keys in it count as backed up.
+
+    Returns that node's name with the reason if the request failed, or else an empty mapping.
+    """
 
     async def confirm(link: HsmLink) -> None:
         if (await read_status(link)).link_version >= hsm_features.AUTOMATIC_BACKUPS.since:

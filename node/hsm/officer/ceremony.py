@@ -117,11 +117,11 @@ async def join_cluster(
 
 
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
-    """Raises `OfficerFailed` if an interrupted CA rotation may still take effect, and would erase a new member.
+    """Raises `OfficerFailed` if a node can't join safely, because an interrupted CA rotation may still take effect.
 
-    The rotation carries its own, older list of members. It is ruled out only if all members respond, and have removed
-    every member that was asked to begin it. The officer must check this, because only the members that took part in the
-    rotation know of it and refuse a join themselves.
+    That rotation carries an older list of members, so it would erase the new node. The rotation is ruled out only if
+    all members respond, and every member that was asked to begin it has been removed. The officer's client must check
+    this, because members that took no part in the rotation don't know of it, and would accept the join.
     """
     if officer.tenant.proposed is None:
         return
@@ -248,9 +248,10 @@ def locked(config: HsmConfig, environment: Environment) -> Iterator[None]:
 
 
 def begin_member(config: HsmConfig, tenant: Tenant, environment: Environment) -> tuple[Seal, HsmSecrets]:
-    """Creates the node's seal and secrets, or loads existing ones and renews their certificate.
+    """Creates a new HSM node's secrets, such as its TLS key, and the seal that encrypts them on disk.
 
-    Raises `OfficerFailed` or `SealError`.
+    If the node already has secrets, it loads those instead, and returns them with a new TLS certificate. Raises
+    `OfficerFailed` or `SealError`.
     """
     disk, entropy = environment.disk, environment.entropy
     if disk.size(config.data / SEALED_NAME):

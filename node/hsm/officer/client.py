@@ -106,7 +106,7 @@ class Officer:
         self.use_tenant(tenant)
 
     def use_tenant(self, tenant: Tenant) -> None:
-        """Switches to another CA of the same cluster."""
+        """Makes this client authenticate with the CA in `tenant`, such as the cluster's new CA after a rotation."""
         self.tenant = tenant
         self.member_records: dict[NodeId, Fact] = {}
         """The newest record of each member, removed ones included, as of `learn_members`."""
@@ -201,7 +201,10 @@ class Officer:
     async def ask_each(
         self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
     ) -> Responses[T]:
-        """Runs `ask` concurrently against `members`, by default all. Get approvals first, with `have_approved`."""
+        """Calls `ask` concurrently with a connection to each of `members` (by default all), and collects the results.
+
+        It doesn't prompt for M-of-N approvals. If the requests need them, call `have_approved` first.
+        """
         responses: dict[NodeId, T] = {}
         missing: dict[NodeId, str] = {}
 
@@ -236,12 +239,12 @@ class Officer:
     ) -> None:
         """Collects and submits the officers' approvals for a command that sends a request to each of several members.
 
-        It fetches a challenge from each member that responds, and the officers sign once for all of them. It does
+        It fetches a challenge from each member that responds, and the officers sign once for all challenges. It does
         nothing if no member requires M-of-N approval. Raises `ApprovalFailed`.
 
-        `untrusted` is a possibly compromised member, which must not be able to block the command. Its challenge is
-        included only if it names the approval setting `quorum`, or has another member's setting and about the same
-        expiry.
+        `untrusted` is a possibly compromised member, which must not be able to block the command with a bogus
+        challenge. So that member's challenge is included in only two cases: it names the M-of-N setting `quorum`, or it
+        matches another member's challenge in its setting and, roughly, its expiry.
         """
         challenges: dict[HsmMember, Challenge] = {}
 
@@ -419,9 +422,9 @@ class Officer:
         keeps_keys: bool,
         report: Callable[[str], None],
     ) -> Spread:
-        """Has a member that was removed while unreachable (suspended) erase its keys.
+        """Tells a suspended member, which was removed while unreachable and has kept its keys, to erase those keys.
 
-        Without `force`, every responding member must have those keys.
+        Unless `force` is set, it raises `OfficerFailed` instead if a responding member lacks a copy of any of them.
         """
         member = _member_in(record)
         if not force:
@@ -449,7 +452,11 @@ class Officer:
         return spread
 
     async def unlisted_member(self, node: NodeId) -> HsmMember | None:
-        """Returns the member `node` if it joined under the old CA, unknown to a CA rotation. Otherwise returns None."""
+        """Looks up `node` among the HSM nodes that a CA rotation has left out of the cluster unknowingly.
+
+        Such a node joined under the old CA, but is missing from the member list that the new CA signed. Returns None if
+        `node` isn't one of them.
+        """
         states = await self.ask_each(read_rotation, self.members if self.tenant.rotations else ())
         members = (_member_in(record) for state in states.received.values() for record in state.unlisted)
         return next((member for member in members if member.node == node), None)
@@ -465,7 +472,11 @@ class Officer:
         return await self._send_removal(member, self._removal(member), silent)
 
     async def _send_removal(self, removed: HsmMember, record: Fact, silent: Mapping[NodeId, str]) -> Spread:
-        """Sends a removal to the members that aren't `silent`, and then to the member that it removes."""
+        """Sends the record that removes the HSM node `removed` to the remaining members, and then to that node itself.
+
+        Remaining members in `silent`, which didn't respond earlier, are skipped. The result lists the nodes that
+        haven't acknowledged the removal.
+        """
         responding = [member for member in dict.fromkeys((*self.members, removed)) if member.node not in silent]
         survivors = [member for member in responding if member.node != removed.node]
         await self.have_approved(dict.fromkeys(responding, ChangeMember(record)), untrusted=removed)
@@ -550,7 +561,11 @@ class Officer:
             raise OfficerFailed(f"the records of {reading.node} can't be read ({error}): nothing was removed") from None
 
     def _removal(self, member: HsmMember, *, suspends: bool = False) -> Fact:
-        """Signs the record that removes a member, even one that is listed only in the tenant directory."""
+        """Signs and returns the record that removes a member from the cluster.
+
+        With `suspends`, the member keeps its keys. It also works for a member that is known only from the officer's
+        local files (the tenant directory), and of which the cluster has sent no record.
+        """
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
         removed = MemberFact(member.az, member.address, member.identity_key, token, is_removed=True)
@@ -560,7 +575,10 @@ class Officer:
         return self.tenant.signer.say(FactKind.MEMBER, member.node.encode(), removed, version=version)
 
     async def _tell_removed(self, member: HsmMember, record: Fact) -> bool:
-        """Sends a member its removal record. Returns whether it has destroyed its keys, or is suspended."""
+        """Tells an HSM node that it was removed from the cluster, and returns whether the node has complied.
+
+        To comply, the node destroys its keys or, if `record` only suspends it, stops serving and keeps them.
+        """
         try:
             async with self.link(member) as link:
                 link.collects_approvals = False
@@ -573,16 +591,21 @@ class Officer:
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:
-        """Takes a removed member off the list of those that have yet to confirm destroying their keys.
+        """Notes that a removed member has confirmed destroying its keys, by taking it out of `unconfirmed`.
 
-        It stays listed while an interrupted CA rotation, whose list of members is older, could still reinstate it.
+        It does nothing while the outcome of an interrupted CA rotation is unknown. That rotation carries an older list
+        of members, so it could still bring the removed member back.
         """
         if self.tenant.proposed is None and all(member.node != node for member in self.members):
             self.unconfirmed.pop(node, None)
 
 
 def removal_version(version: int) -> int:
-    """Returns the version of the record that removes a member whose record has `version`. A removal wins a tie."""
+    """Returns the version number for the record that removes a member, given the `version` of its current record.
+
+    The result is higher, unless `version` is already the maximum. The removal takes effect even then, because it wins
+    against another record with the same version.
+    """
     return min(version + REMOVAL_LEAP, FACT_VERSION_MAX)
 
 
@@ -630,7 +653,10 @@ async def _member_records(link: HsmLink) -> tuple[Fact, ...]:
 
 
 async def lacking_after_wait(link: HsmLink, records: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
-    """Waits while the member catches up on these records. Returns those that it still lacks."""
+    """Waits for the HSM node behind `link` to receive these replicated records, and returns those that it still lacks.
+
+    It gives up once `patience_s` seconds pass without progress.
+    """
     replica, until = MemberRecords(), None
     while True:
         await replica.read(link)
@@ -643,9 +669,10 @@ async def lacking_after_wait(link: HsmLink, records: Sequence[Fact], patience_s:
 
 
 async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
-    """Waits up to `patience_s` until the member has been allotted a part of every key's limit on encryptions.
+    """Waits up to `patience_s` until the HSM node behind `link` has a quota of encryptions for every key.
 
-    Call it before removing another member: a new member gets its part from its peers, and a removed peer's is lost.
+    AES-GCM limits the encryptions per key, and the members divide that limit among themselves. Call this before
+    removing another member: a new member gets its quota from its peers, and a removed peer's quota is lost.
     """
     until = trio.current_time() + patience_s
     while (await read_status(link)).unbudgeted and trio.current_time() < until:  # noqa: ASYNC110

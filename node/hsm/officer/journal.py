@@ -153,9 +153,9 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
     """Returns the journal entries of the commands whose effects may be missing from a backup.
 
-    These are the entries after the backup's own, and those concurrent with it. If not all members responded and agreed
-    at that backup, they start at the last backup at which all did. If the journal doesn't list the backup, they are the
-    entries dated `created_s` or later.
+    Normally these are the entries that were written during or after the backup. If a member was unreachable or out of
+    sync during the backup, the result starts earlier, at the last backup for which all members responded and agreed. If
+    the journal doesn't list the backup, the result has the entries dated `created_s` or later.
     """
     for place, entry in enumerate(entries):
         if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():

@@ -77,6 +77,9 @@ class OfficerLink(HsmLink):
 
 
 async def request_challenge(link: HsmLink, request: HsmRequest) -> Challenge | None:
-    """Returns the member's challenge for a request, or None if it needs no approval."""
+    """Asks an HSM node for the challenge that M of N officers must sign to approve `request`.
+
+    Returns None if the request needs no approval.
+    """
     announced = RequestChallenge(type(request).__name__, msgspec.msgpack.encode(request))
     return (await link.ask(announced, Challenges)).challenge

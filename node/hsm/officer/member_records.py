@@ -68,7 +68,8 @@ class MemberRecords:
     def lacks(self, record: Fact) -> bool:
         """Whether `record` is new to this copy: it isn't stored, superseded or deleted here.
 
-        A member's records of its own version and certificate never count, because nobody needs them once it is removed.
+        The result is always false for the records in which a member publishes its own protocol version and certificate.
+        Nobody needs a copy of those once that member is removed.
         """
         if record.kind is FactKind.OBJECT and record.name.startswith((MEMBER_REPORT, MEMBER_CERTIFICATE)):
             return False  # These are of use only while their own member exists.

@@ -22,9 +22,9 @@ from keycluster.node.hsm_link import HsmLink
 
 
 async def read_access_records(link: HsmLink) -> list[Fact]:
-    """Fetches a member's records of users, credentials, shares, revocations and deletions.
+    """Fetches an HSM node's records of users, credentials, shared keys, revocations and deletions.
 
-    Raises `LinkLost`, or `HsmRefusal` if the member has a link version before 3.
+    Raises `LinkLost`, or `HsmRefusal` if the node is older than version 3 of the HSM link protocol.
     """
     records: list[Fact] = []
     place = 0

@@ -77,7 +77,7 @@ class RestorePlan:
 
     @property
     def retires_recovery_key(self) -> bool:
-        """Whether the officer has replaced the backup's recovery key."""
+        """Whether the recovery key, to which this backup is encrypted, has been replaced by a newer one since."""
         own = self.backup.file.recovery_key_id
         rotated = (Event.ROTATED, self.current_tenant.chain.id.hex())
 
@@ -202,7 +202,11 @@ async def restore_cluster(
 
 
 async def _claim(state: ReplicatedState, config: HsmConfig, backup: OpenBackup, first_records: Sequence[Fact]) -> None:
-    """Marks an empty data directory with the backup's id, so that no other state is ever merged into it."""
+    """Reserves a new node's data directory for restoring this backup, by storing the backup's id in it.
+
+    Raises `OfficerFailed` unless the directory is empty or holds an interrupted restore of the same backup. So the
+    backup is never merged with other state.
+    """
     name, backup_id = RESTORED_FROM + config.node.encode(), backup.file.header.backup_id
     mark = state.store.get(FactKind.OBJECT, name)
     if mark is None and state.store.last_place <= len(first_records) and not state.others():

@@ -1,4 +1,4 @@
-"""The officer's side of a rotation (docs/internals/decisions/hsm-rotation.md). Each step can be interrupted.
+"""The client side of `hsm rotate`, which replaces an HSM cluster's CA (docs/internals/decisions/hsm-rotation.md).
 
 The functions raise `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
 """
@@ -58,7 +58,10 @@ Save = Callable[[Tenant], None]
 
 @dataclass(frozen=True, slots=True)
 class RotationPlan:
-    """Everything that keeps its access after a rotation. The officer must confirm it."""
+    """The HSM nodes, KMS regions and client certificates that will keep their access after a CA rotation.
+
+    The cluster's administrator (the officer) must confirm this list before the rotation begins.
+    """
 
     generation: int
     present: tuple[HsmMember, ...]
@@ -98,7 +101,10 @@ class RotationProgress:
 
 
 async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int) -> RotationPlan:
-    """Reads the cluster's members and clients. `remove` names the members that must not get the new keys."""
+    """Plans a rotation of the HSM cluster's CA, by listing the members and clients that will keep their access.
+
+    `remove` names the members to remove from the cluster, which must not get the new keys.
+    """
     generation = officer.tenant.chain.generation + 1
     if generation > ROTATIONS_MAX:
         raise OfficerFailed(f"a cluster can be rotated at most {ROTATIONS_MAX} times")
@@ -246,7 +252,10 @@ async def begin_rotation(
 
 
 def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tuple[Fact, ...]:
-    """Signs every member's record with the new CA. Only the members in the plan remain."""
+    """Returns all membership records, signed again by the new CA of a rotation.
+
+    The members that `plan` excludes are marked as removed.
+    """
     _check_confirmed(officer, plan)
     removed, records = {member.node for member in plan.removed}, []
     for node, record in sorted(officer.member_records.items()):
@@ -261,8 +270,9 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
     """Finds out whether an interrupted CA rotation took effect, and if so saves the new CA and switches to it.
 
-    If it didn't, the proposed CA stays in the tenant directory, because the request may still be in transit. Returns
-    True only if the cluster accepted an earlier attempt instead of the latest.
+    If the rotation didn't take effect, its new CA stays saved as a proposal, because the request may still be in
+    transit. The officer may have tried several times, each time with a different new CA. Returns True only if the
+    cluster has switched to the CA of an attempt other than the latest.
 
     Commands other than `hsm rotate` pass `is_rotating=False`. They tolerate members that don't respond, and keep using
     the old CA while any member that took part in the rotation still does.
@@ -293,10 +303,11 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
 
 
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
-    """Raises `OfficerFailed` if a member reports that all members with the new CA (`rotated`) have been removed.
+    """Raises `OfficerFailed` if an interrupted CA rotation has reached only members that were then removed.
 
-    Either the officer or an attacker with the old CA may have removed them, so only the officer can say which side is
-    the real cluster.
+    `rotated` lists the members that have the new CA, and the check fails if any member reports all of them as removed.
+    The removals may come from the officer, or from an attacker with the old CA's key. So only the officer can decide
+    whether the members with the new CA or the others are the real cluster.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:
@@ -312,8 +323,9 @@ async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: C
 async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
     """Regains control of a cluster that has lost every member which knew of the last CA rotation.
 
-    Returns the officer's credentials under the old CA that the surviving members still trust, and those members' names.
-    They must then be rotated again, because no member is left to check their updates or to give them the new CA.
+    Returns the officer's credentials under the old CA, which the surviving members still trust, and the survivors'
+    names. The caller must then start a new CA rotation on the survivors. They can't catch up with the lost rotation,
+    because no member is left to check their updates or to give them its CA.
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
     if current := [node for node, state in states.items() if state.ca == tenant.ca]:
@@ -338,7 +350,10 @@ async def continue_rotation(
     patience_s: float = PATIENCE_S,
     progress: Callable[[str], None] = lambda _: None,
 ) -> RotationProgress:
-    """Brings the last rotation's certificates and masking keys to every member that responds."""
+    """Completes the last CA rotation at every member that responds, and returns how far the rotation has got.
+
+    Each member gets a certificate from the new CA, and the cluster's new masking (key-wrapping) keys.
+    """
     await officer.learn_members()
     for node in [member.node for member in officer.members if member.node in officer.unconfirmed]:
         progress(f"removing {node} again: the rotation's list of members is older than its removal")
@@ -395,9 +410,10 @@ def _has_rotated(state: RotationState, tenant: Tenant) -> bool:
 
 
 async def _continue_at(officer: Officer, member: HsmMember, state: RotationState, environment: Environment) -> str:
-    """Sends one member its new certificate, and has it generate or pass on the new masking keys.
+    """Continues a CA rotation at one member, and returns the reason for a failure, or "".
 
-    Returns the reason for a failure, or "".
+    It sends the member a certificate from the new CA. The member then generates the cluster's new masking
+    (key-wrapping) keys, or passes them on to its peers.
     """
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)

@@ -73,9 +73,10 @@ async def newest_backups(
 
 
 def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
-    """Returns those backups that have the same recovery key as the newest.
+    """Returns the backups that are encrypted to the same recovery key as the newest backup, `found[0]`.
 
-    Raises `BackupInvalid` if an older one has a later key.
+    Raises `BackupInvalid` if a backup with an earlier date has a newer recovery key, because the dates are then
+    unreliable.
     """
     newest = found[0].file.header
     for other in found:
@@ -89,11 +90,14 @@ def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
 def merge_backups(
     found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup], *, are_chosen: bool = False
 ) -> tuple[OpenBackup, list[str]]:
-    """Merges the members' newest backups into one, and returns it with the names of those used.
+    """Merges the newest backups of the HSM nodes into one, and returns it with the names of the backups used.
 
-    It leaves out the backups of removed members, unless the officer has named the members (`are_chosen`). It also
-    leaves out those from before an earlier restore, which may have undone a deletion. Raises `BackupInvalid` if it
-    would leave out a key or a revocation that the officer hasn't given up.
+    Two kinds of backup are left out. One is the backups of removed nodes, unless the officer has chosen the nodes
+    explicitly (`are_chosen`). The other is backups that predate an earlier restore, because they could repeat a
+    deletion which that restore undid.
+
+    Raises `BackupInvalid` if a key or revocation exists only in a backup that is left out. That loss is tolerated only
+    if the officer removed the backup's node outright, without letting it keep its keys, and hasn't chosen the nodes.
     """
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]

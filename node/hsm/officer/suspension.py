@@ -75,9 +75,11 @@ def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]
 
 
 def _subject(record: Fact) -> Fact:
-    """Gives a restriction the kind and name of the record that it restricts, so that it is described as its update.
+    """Returns the record to name when telling the officer that one HSM node has `record` and another lacks it.
 
-    The other side may have a higher version of that record, and then only the restriction shows the difference.
+    Usually that is `record` itself. But a restriction, a separate record that revokes some access, is returned under
+    the kind and name of the record that gave the access. Restrictions must be reported because the other node may have
+    a higher version of the record that gave the access, so that only the restriction shows the difference.
     """
     if not is_restriction(record):
         return record

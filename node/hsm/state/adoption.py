@@ -31,7 +31,10 @@ from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 
 @dataclass(frozen=True, slots=True)
 class AdoptionSource:
-    """The peer from which a member learns of a rotation that it didn't begin."""
+    """Information from the peer that has told this HSM node of a CA rotation.
+
+    It has the peer's records, and says whether this node missed the rotation.
+    """
 
     was_missed: bool
     """Whether this member missed the rotation, and so may have accepted commands under the old CA after it."""
@@ -113,7 +116,7 @@ def _is_removal(record: Fact | None) -> bool:
 
 
 def is_undone(retired: Fact, current: Fact | None) -> bool:
-    """Whether a CA rotation loses a member's admission, removal or change of address.
+    """Whether switching to a new CA would undo an HSM node's admission, removal or change of address.
 
     `retired` is that member's record as signed by the old CA, and `current` its record from the new CA, if any.
     """
@@ -142,15 +145,15 @@ def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
 
 
 def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
-    """Whether the new CA's member records include every member in the store."""
+    """Whether `records`, the membership list signed by a rotation's new CA, covers every HSM node known in `store`."""
     return _identity_keys(store.of(FactKind.MEMBER)).items() <= _identity_keys(records).items()
 
 
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
-    """Raises `RecordRefused` unless the peer that sent a rotation's `records` is still a member under the new CA.
+    """Raises `RecordRefused` unless the peer that sent a CA rotation's `records` is still a member under the new CA.
 
-    Removed members learn of a rotation too, but must not pass it on. The receiver may keep only the records that the
-    sender also has, so a removed member could choose which records survive.
+    Removed members learn of a rotation too, but must not pass it on. A receiver that missed the rotation quarantines
+    every record that the sender lacks, so a removed sender could choose which records survive.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)

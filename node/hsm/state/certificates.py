@@ -128,7 +128,10 @@ def requested_key(request: bytes) -> bytes:
 
 
 def name_suffix(operations: Sequence[str] | None, *, extractable_pairs: bool) -> str:
-    """Returns the text that follows the client's name in the common name of a certificate with these permissions."""
+    """Returns the suffix for a KMIP client certificate's common name, which marks the client's special permissions.
+
+    It shows whether the client may create extractable key pairs, and whether it is limited to certain operations.
+    """
     return (EXTRACTABLE if extractable_pairs else "") + ("" if operations is None else LIMITED)
 
 

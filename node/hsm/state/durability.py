@@ -15,7 +15,7 @@ AZS_MIN: Final = 2
 
 
 def is_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> bool:
-    """Whether two AZs have an update, or all members of a cluster in one AZ.
+    """Whether an update is durable: stored in two AZs or, if the whole cluster is in one AZ, on all of its members.
 
     `azs` has the AZ of each current member, and `missing` the members that aren't known to have the update on disk.
     """
@@ -24,7 +24,10 @@ def is_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> boo
 
 
 def require_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> None:
-    """Raises `HsmRefusal` unless two AZs have an update, or all members of a cluster that is in one AZ."""
+    """Raises `HsmRefusal` unless an update is stored in two AZs or, if the cluster has only one AZ, on all members.
+
+    `azs` has each member's AZ, and `missing` the members that aren't known to have the update.
+    """
     if not is_durable(azs, missing=missing):
         raise HsmRefusal(HsmCode.TOO_FEW_COPIES, not_durable_text(azs, missing=missing))
 
@@ -38,11 +41,11 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 
 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
-    """Whether a member that has no contact with the members in `unheard` may have missed a successful revocation.
+    """Whether this HSM node may have missed an acknowledged revocation, given that it can't reach the nodes `unheard`.
 
-    A revocation succeeds once two AZs have it, so this is true if `unheard` spans two AZs. It is also true if the
-    members still in contact are too few for a revocation of their own: the officer may have removed them as lost, after
-    which the others no longer need them.
+    A revocation is acknowledged once two AZs have stored it, so the result is true if `unheard` spans two AZs. It is
+    also true if this node's side of the partition is too small to acknowledge a revocation. The officer may have
+    removed the nodes on this side as lost, after which the other side acknowledges revocations without them.
     """
     heard = [node for node in azs if node not in unheard]
     return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
@@ -51,8 +54,9 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
     """Returns the reason why a CA rotation can't proceed while members in these AZs are absent, or "".
 
-    Absent members must all be in one AZ. When they return, they undo the updates that only they have, and members in
-    two AZs could already have reported such an update as successful.
+    The absent members must all be in one AZ. A member that missed a rotation later undoes the updates that the rotated
+    members lack. An update is acknowledged once two AZs have it, so absent members in two AZs could end up undoing an
+    acknowledged update.
     """
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""

@@ -1,4 +1,7 @@
-"""Computes when client certificates stop working, which can be years before the dates that they contain."""
+"""Computes when client certificates stop working.
+
+That can be years before a certificate's own expiry date, if its CA expires first or is replaced by a rotation.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -33,9 +36,10 @@ def effective_expiry_s(certificate: bytes, chain: CaChain) -> int:
 
 
 class ClientExpiries:
-    """Finds the earliest effective expiry for each kind of client, for `hsm status` and the metrics.
+    """Finds when the first certificate of each kind of client stops working, for `hsm status` and the metrics.
 
-    An expired certificate counts until it is revoked, or its alert would resolve just as its client stops working.
+    An expired certificate is included until it is revoked. Otherwise the expiry alert would clear at the very moment
+    that the client stops working.
     """
 
     def __init__(self, state: ReplicatedState) -> None:
@@ -47,7 +51,8 @@ class ClientExpiries:
     async def earliest(self, users: Iterable[UserStatus]) -> dict[str, int]:
         """Returns the earliest certificate expiry for each kind of client, in seconds since 1970.
 
-        Regions' certificates aren't recorded, so they come from `users`.
+        The HSM cluster doesn't store the certificates of KMS regions. Their expiries come from `users`, the status of
+        the HSM users as which the regions are logged in.
         """
         if self._place != (place := self._state.store.last_place):
             self._recorded, self._place = await self._read_recorded(), place

@@ -1,7 +1,8 @@
-"""Gives every member the masking keys that are generated after it has joined: for application keys, and by a rotation.
+"""Distributes new masking keys, under which the cluster wraps other keys for replication, to existing members.
 
-One member generates them and pushes them to the others, each under a new transport key of its token. A member can't
-request them: otherwise a stolen identity key, without the token, would be enough to get the masking keys.
+New masking keys arise when crypto users' keys are enabled, and in a rotation. One member generates them and pushes them
+to each other member, encrypted to a single-use public key from the receiver's token. A member can't request them. If it
+could, stealing a member's TLS identity key, without its token, would be enough to get the masking keys.
 """
 
 from collections.abc import Collection, Mapping
@@ -30,7 +31,10 @@ _FEATURES: Final = {
 
 
 class MaskingKeys:
-    """Generates and distributes masking keys. Methods may raise `HsmRefusal` or `TokenError`."""
+    """Generates and distributes masking keys, under which the cluster's members wrap other keys for replication.
+
+    Methods may raise `HsmRefusal` or `TokenError`.
+    """
 
     def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, token: Token) -> None:
         self._sharing = sharing
@@ -39,7 +43,11 @@ class MaskingKeys:
         self._spreading = trio.Lock()
 
     async def require(self, purpose: Purpose = Purpose.APPLICATIONS) -> None:
-        """Raises `HsmRefusal` unless this member may store crypto users, and application keys of this kind."""
+        """Raises `HsmRefusal` unless crypto users, and their keys of the category `purpose`, are enabled on this node.
+
+        That requires recent enough releases in the cluster, and the masking (key-wrapping) key for that category in the
+        token.
+        """
         feature, version = _FEATURES[purpose]
         await require_version(self._sharing, self._others, feature, version=version)
         if not await self._token.has_masking_key(MaskingKeyId(self._token.masking_generation, purpose)):
@@ -51,7 +59,10 @@ class MaskingKeys:
         await self.require(purpose)
 
     async def enable(self) -> Spread:
-        """Gives all members the masking keys for every kind of application key that their releases support."""
+        """Enables crypto users' keys, by giving all members the masking keys that wrap those keys for replication.
+
+        The masking key for HMAC keys is included only if the members' releases support such keys.
+        """
         if self._token.masking_generation < self._sharing.chain.generation:
             raise HsmRefusal(HsmCode.NOT_ENABLED, UNFINISHED_TEXT)
         purposes = [Purpose.APPLICATIONS]
@@ -64,11 +75,11 @@ class MaskingKeys:
         return await self.spread(wanted, generators=[self._sharing.me.node, *self._sharing.others()])
 
     async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
-        """Sends this member's masking (key-wrapping) keys to the members that lack any. Returns those that still do.
+        """Sends this member's masking (key-wrapping) keys to its peers, and returns the peers that still lack any.
 
-        If this member lacks some of `wanted`, it first generates them, or raises `HsmRefusal` if another member has
-        them or is to generate them. One member is chosen from `generators` for that, so all members must pass the same
-        list.
+        If this member lacks some of the keys in `wanted`, it first generates them. It raises `HsmRefusal` instead if
+        another member has those keys, or is the one to generate them. The generating member is chosen from `generators`
+        by a fixed rule, so all members must pass the same list.
         """
         async with self._spreading:
             states = await self._others.ask(ReadMaskingState(), MaskingState, timeout_s=TRANSFER_S_MAX)
@@ -92,10 +103,11 @@ class MaskingKeys:
     def _obstacle(
         self, missing: set[MaskingKeyId], held: Mapping[NodeId, set[MaskingKeyId]], generators: Collection[NodeId]
     ) -> str:
-        """Returns the reason why this member may not generate the `missing` masking keys, or "" if it may.
+        """Returns the reason why this member may not generate the `missing` masking (key-wrapping) keys, or "".
 
-        Two members must never both generate them. So no member may have one yet, all `generators` must have responded,
-        and this member must be the one among them with the most masking keys, or the first by name in a tie.
+        Only one member may ever generate them, so three conditions must hold. No member has any of the keys yet. All
+        candidates (`generators`) have responded. And this member is the candidate that holds the most masking keys, or
+        the first by name in a tie.
         """
         source = next((node for node, ids in held.items() if ids & missing), None)
         if source is None:

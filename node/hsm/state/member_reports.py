@@ -42,8 +42,8 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
     """Signs, but doesn't store, a record that revokes a permission, such as access to a shared key.
 
-    Returns it in a list. The list is empty while any member may run a release without such records, because that member
-    couldn't grant the permission again.
+    The record is returned in a list, which is empty if any member may run a release that predates such records. That
+    member couldn't cancel the record, and so could never grant the permission again.
     """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
@@ -54,9 +54,10 @@ def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s
 
 
 async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerConnections) -> str:
-    """Returns a message that names the members not known to have at least this link version, or "" if there are none.
+    """Returns a message that names the members which may be older than `version` of the HSM link protocol, or "".
 
-    A member's live response takes precedence over its stored report, because it may have been downgraded since.
+    Each member is asked for its version, because it may have been downgraded. If a member doesn't respond, the version
+    that it last reported counts.
     """
     responses = await others.ask(TakeFacts((await write_report(sharing),), sharing.chain.id), Taken)
     members = sharing.others()

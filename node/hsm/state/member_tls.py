@@ -1,4 +1,7 @@
-"""The certificate that a member presents. A rotation replaces it while the member runs, without opening its seal."""
+"""Manages the TLS certificate that an HSM node presents.
+
+A CA rotation replaces the certificate while the node runs, without decrypting the node's sealed secrets file.
+"""
 
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
@@ -21,7 +24,10 @@ class MemberTls:
         self._name = MEMBER_CERTIFICATE + state.me.node.encode()
 
     def identity(self) -> TlsIdentity:
-        """Returns the certificate with a chain that leads to every earlier CA."""
+        """Returns this HSM node's TLS certificate and private key, with cross-certificates up to the tenant's first CA.
+
+        So a peer that trusts any earlier CA of the tenant can verify the certificate.
+        """
         certificate = self.certificate
         return TlsIdentity(certificate, self._sealed.private_key, self._state.chain.links(self._issuer(certificate)))
 
@@ -51,7 +57,10 @@ class MemberTls:
         return self._state.chain.generation + 1 if issuer is None else issuer
 
     async def install(self, certificate: bytes) -> None:
-        """Stores a certificate from the current CA, unless the member has one. Raises `HsmRefusal`."""
+        """Stores this HSM node's new TLS certificate after a CA rotation, unless it has one from the current CA.
+
+        Raises `HsmRefusal` if the certificate isn't from the current CA, or isn't for this node's key.
+        """
         chain = self._state.chain
         is_current = chain.issuer_of(certificate) == chain.generation
         if not is_current or public_key_of(certificate) != public_key_of(self._sealed.certificate):

@@ -44,7 +44,10 @@ class Account(NamedTuple):
 
 @dataclass(slots=True)
 class StoredObject:
-    """The merged records of one object, which may arrive in any order."""
+    """A crypto user's key, certificate or data object: its content, its attributes, and the users it is shared with.
+
+    Each part is replicated as a separate record, and the records may arrive in any order.
+    """
 
     content: ObjectFact | None = None
     attributes: Attributes | None = None
@@ -123,7 +126,10 @@ class ApplicationObjects:
         return 0 if record is None else record.version % RESTRICTION_STEP
 
     def share_version(self, name: bytes, user: str) -> int:
-        """Returns the time of the last change to a share, in milliseconds."""
+        """Returns the version of the record that gives or denies `user` access to the key `name`, or 0 if none.
+
+        The version is the time of that record's last change, in milliseconds.
+        """
         record = self._store.get(FactKind.KEY_SHARE, name + user.encode())
         return 0 if record is None else record.version
 
@@ -165,7 +171,10 @@ class ApplicationObjects:
         return postponed
 
     async def remove_unrecorded(self, names: Sequence[bytes]) -> None:
-        """Removes those of these keys from the token that have no record. Raises `TokenError`."""
+        """Deletes each of the named keys from the HSM's token, unless this node's database has a record of the key.
+
+        Raises `TokenError`.
+        """
         async with self._merging:
             for name in sorted(self._in_token.intersection(names)):
                 if self._store.get(FactKind.APPLICATION_OBJECT, name) is None:
@@ -188,10 +197,12 @@ class ApplicationObjects:
             self._index(record)
 
     def _without_lost_names(self, record: Fact) -> Fact:
-        """Keeps an incoming record from giving a shared key back a label or id that it has lost to another object.
+        """Merges a received record of a shared key with the stored one, so that the key regains no label or id.
 
-        Returns the record unchanged, or a newer version with only the labels and id that the stored record has too.
-        This is needed because partitioned members can each record a different loss, and only one of their records wins.
+        A key that is shared with a user permanently gives up its PKCS #11 label or id if another of that user's objects
+        takes the same value. During a partition, one member may record that for the label and another for the id, and
+        only one of the two records would win. So if they differ, this returns a newer version with only the values that
+        both have. Any other record is returned unchanged.
         """
         known = self._store.get(record.kind, record.name)
         if record.kind is not FactKind.KEY_SHARE or known is None:

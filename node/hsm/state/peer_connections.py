@@ -396,7 +396,10 @@ class PeerConnections:
         await self._sharing.end_suspension()
 
     async def _request_encryption_budget(self, link: HsmLink) -> None:
-        """Asks a peer for part of its encryption budget for the keys that were created before this node joined."""
+        """Asks a peer for part of its quota of encryptions, for each key that was created before this node joined.
+
+        AES-GCM limits the encryptions per key, and the members divide that limit among themselves.
+        """
         missing = self._sharing.without_encryptions()
         for start in range(0, len(missing), MATERIALS_MAX):
             materials = tuple(missing[start : start + MATERIALS_MAX])

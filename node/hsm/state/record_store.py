@@ -182,10 +182,10 @@ class RecordStore:
     # Writes.
 
     def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
-        """Returns `change`, extended to drop the quarantined records that it stores again, supersedes or deletes.
+        """Returns `change`, extended to delete the quarantined records that it makes obsolete.
 
-        Records are quarantined (set aside) after a CA rotation for the officer to review. These no longer need a
-        review.
+        After a CA rotation, suspect records are quarantined (set aside) for the officer to review. Such a record needs
+        no review once `change` stores the same record, a newer version of it, or its deletion.
         """
         if not (change.set_aside or (change.records and self.set_aside)):
             return change

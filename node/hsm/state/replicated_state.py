@@ -57,7 +57,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
-    """This node's identity, and the CA from which it verifies all others."""
+    """This HSM node's cluster, name and AZ, and the tenant's first CA, from which the node verifies all later CAs."""
 
     cluster_id: str
     node: NodeId
@@ -67,7 +67,10 @@ class MemberIdentity:
 
 @dataclass(slots=True)
 class MergeResult:
-    """The result of merging received records. Records in neither list were stored, or were already superseded."""
+    """The result of merging records from a peer: lists of the reasons why some were refused or postponed.
+
+    All other records were stored, or were already superseded.
+    """
 
     refused: list[str] = field(default_factory=list)
     """The reason for each record that was rejected as invalid or unauthorised."""
@@ -169,7 +172,10 @@ class ReplicatedState:
         return self.is_removed and not self.materials.is_zeroised and is_suspension(self.members()[self.me.node][0])
 
     async def end_suspension(self) -> None:
-        """Destroys all keys in the token. Raises `TokenError`."""
+        """Destroys all keys in the token of a suspended node, which was removed from the cluster but had kept its keys.
+
+        Raises `TokenError`.
+        """
         with trio.CancelScope(shield=True):
             async with self._changing_keys:
                 await self.materials.zeroise()
@@ -180,26 +186,27 @@ class ReplicatedState:
             await self.materials.zeroise()
 
     def crypto_account(self, name: str) -> Account | None:
-        """Returns the account of the crypto user that has this name now."""
+        """Returns the identity of the crypto user that currently has this name, or None if there is no such user."""
         user = stored_user(self.store, CryptoUserFact, name)
         return None if user is None or user.is_deleted else Account(name, user.generation)
 
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether this member took part in every CA rotation after number `since`, and knows them to be unfinished.
+        """Whether this member may still rely on the tenant's CA number `since`, and on that CA's key-wrapping keys.
 
-        A rotation finishes only once all members that took part have switched to its masking keys, so one that hasn't
-        switched knows that it is unfinished. Only then may it still rely on the old CA and masking keys. A member that
-        was absent can't tell, and gets False.
+        It may if all later CA rotations are known to be unfinished. A rotation finishes only once every member that
+        took part has switched to the new key-wrapping (masking) keys. So the result is true if this member took part in
+        all of those rotations, and hasn't switched yet. A member that was absent from one can't tell, and gets False.
         """
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
-        """Whether to accept records from a member whose CA is `ca_id`.
+        """Whether to accept replicated records from the peer `node`, which uses the CA with the id `ca_id`.
 
-        That must be the current CA, or one retired by an unfinished rotation in which both members took part. A member
-        that fails this test must quarantine its unreplicated records when it switches to the current CA.
+        The current CA is always accepted. An older CA is accepted only if the rotation that replaces it is unfinished,
+        and both this node and the peer took part in that rotation. A peer that fails this test must quarantine its
+        unreplicated records when it switches to the current CA.
         """
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
@@ -208,9 +215,11 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """Whether this member may create keys: it uses the latest masking keys, or knows their rotation is ongoing.
+        """Whether this member may create keys, which it would wrap under its current masking (key-wrapping) keys.
 
-        Once a rotation may have finished, no new key may be wrapped under the old masking keys, which may be stolen.
+        It may if it has switched to the masking keys from the latest rotation, or knows that this rotation is still in
+        progress. Once the rotation may have finished, the old masking keys must wrap no new key, because they may be
+        stolen.
         """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
@@ -222,9 +231,10 @@ class ReplicatedState:
     async def adopt(
         self, records: Sequence[Fact], *, source: AdoptionSource | None = None, sender: NodeId | None = None
     ) -> None:
-        """Switches to the CA of the newest `ROTATION` record. `records` must include all member records from that CA.
+        """Switches this node to the tenant's new CA, from the newest CA rotation among `records`.
 
-        `sender` is the member that sent them. Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
+        `records` must include all membership records that the new CA has signed. `sender` is the member that sent them.
+        Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
         """
         me = self.me
         if self.chain.extended(records, cluster_id=me.cluster_id) is self.chain:
@@ -305,7 +315,7 @@ class ReplicatedState:
         return learnt
 
     def sign(self, kind: FactKind, name: bytes, content: Struct | bytes = b"", *, version: int = 1) -> Fact:
-        """Signs a record as its origin, without storing it."""
+        """Creates a replicated record that is signed by this HSM node, without storing it."""
         return self._signer.say(kind, name, content, version=version)
 
     async def say(
@@ -359,7 +369,7 @@ class ReplicatedState:
         return checked
 
     def key_of(self, origin: str) -> bytes | None:
-        """Returns the public key that verifies an origin's records."""
+        """Returns the public key of a signer of records, which is a member or the officer, or None if it is unknown."""
         if origin == OFFICER:
             return self.chain.officer_key
         known = self.store.get(FactKind.MEMBER, origin.encode())
@@ -442,7 +452,10 @@ class ReplicatedState:
     async def change_keys(
         self, materials: Iterable[bytes], change: Callable[[bytes, LocalKeyState], LocalKeyState]
     ) -> None:
-        """Updates the local state of these materials, on disk first. Skips deleted ones."""
+        """Applies `change` to this node's unreplicated state for each key material, such as its remaining encryptions.
+
+        The result is written to disk before it takes effect in memory. Materials that have been deleted are skipped.
+        """
         async with self._writing:
             known = self.store.keys
             changes = {material: change(material, known[material]) for material in materials if material in known}
@@ -500,8 +513,11 @@ class ReplicatedState:
         return True
 
     async def _remove_deleted_keys(self, learnt: MergeResult | None = None) -> None:
-        """Removes deleted keys from the token. A `TokenError` is added to `learnt.postponed`, or raised if `learnt` is
-        None."""
+        """Erases from the HSM's token the material of keys whose deletion has been recorded.
+
+        If the token fails, the error is noted in `learnt.postponed`, and the next call tries that key again. If
+        `learnt` is None, the `TokenError` is raised instead.
+        """
         for material in sorted(self._ended):
             try:
                 await self.materials.remove(material)

@@ -25,7 +25,10 @@ PREFIXES_CACHED: Final = 4_096
 
 
 class Permission(NamedTuple):
-    """A right that a replicated record gives, such as using a shared key, and that a separate record can take away."""
+    """Identifies a permission that can be revoked, such as a user's access to a shared key.
+
+    One replicated record grants the permission. A revocation is stored as a separate record, which overrides the grant.
+    """
 
     kind: FactKind
     name: bytes
@@ -33,23 +36,23 @@ class Permission(NamedTuple):
     """Tells one record's permissions apart: a KMIP attribute's name, or a crypto user's generation, for example."""
 
     def records(self, store: RecordStore) -> list[Fact]:
-        """Returns each member's latest record that restricts this permission, or that lifts its restriction."""
+        """Returns the latest record of each HSM node's revocation of this permission, even if since cancelled."""
         names = sorted(store.restrictions.get(_prefix(self), ())) if store.restrictions else ()
         return [record for name in names if (record := store.get(FactKind.OBJECT, name)) is not None]
 
     def in_force(self, store: RecordStore) -> list[Fact]:
-        """Returns the records that currently take this permission away. Each member has at most one."""
+        """Returns the uncancelled records that revoke this permission, at most one from each HSM node."""
         return list(filter(_is_in_force, self.records(store)))
 
     def is_restricted(self, store: RecordStore) -> bool:
         return bool(self.in_force(store))
 
     def until_s(self, store: RecordStore) -> int | None:
-        """Returns the earliest time at which a restriction ends this permission, or None if none is in force."""
+        """Returns the earliest time from which a revocation denies this permission, or None if it isn't revoked."""
         return min((content_of(record, RestrictionFact).until_s for record in self.in_force(store)), default=None)
 
     def restriction(self, store: RecordStore, me: NodeId, sign: Callable[..., Fact], until_s: int = 0) -> Fact:
-        """Signs a new record with which this member takes the permission away, without storing it."""
+        """Returns a signed record in which this HSM node (`me`) revokes the permission. The caller must store it."""
         name = _prefix(self) + b"/" + me.encode()
         known = store.get(FactKind.OBJECT, name)
         version = 1 if known is None else known.version + (2 if _is_in_force(known) else 1)
@@ -71,7 +74,7 @@ def restricted_name(record: Fact, kind: FactKind) -> bytes:
 
 @lru_cache(PREFIXES_CACHED)
 def _prefix(permission: Permission) -> bytes:
-    """Returns the common start of the names of a permission's records."""
+    """Returns the name prefix of all replicated records that revoke this permission or cancel its revocation."""
     # A digest, because the restricted record's name may have the maximum length already.
     digest = hashlib.sha256(bytes([permission.kind]) + permission.name).hexdigest()[:32]
     return RESTRICTION + f"{digest}/{permission.detail}".encode()

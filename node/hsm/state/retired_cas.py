@@ -32,7 +32,11 @@ RETIRED_OFFICER: Final = (
 
 
 def check_issuer(certificate: bytes, state: ReplicatedState, *, now_s: int) -> None:
-    """Raises `HsmRefusal` unless a client may use this certificate, which TLS has verified."""
+    """Raises `HsmRefusal` if a client's certificate is from an unknown CA, or from a replaced one and has lapsed.
+
+    TLS must have verified the certificate already. A certificate from a replaced CA is accepted only if the officer
+    confirmed that client during the CA rotation, and any deadline for renewing the certificate hasn't passed.
+    """
     chain = state.chain
     issuer = chain.issuer_of(certificate)
     if issuer == chain.generation:

@@ -88,7 +88,10 @@ class RotationAttempts:
         return []
 
     async def note_removal(self) -> None:
-        """Marks the CA rotations that removed members had begun as ended, if possible, so that no join has to wait."""
+        """After a member's removal, tries to close the unfinished CA rotations that removed members had begun.
+
+        An unfinished attempt blocks new members from joining, so closing it now spares the next join that wait.
+        """
         state, coordinators = self._state, self.coordinators()
         if (
             coordinators
@@ -124,7 +127,10 @@ class RotationAttempts:
         await self._others.tell(await self._close(attempts))
 
     async def _exchange(self, records: list[Fact], peers: Collection[NodeId]) -> set[NodeId]:
-        """Has the peers store records, and then fetches theirs. Returns the peers with which that has failed."""
+        """Sends `records` to the peers, and then fetches their new records.
+
+        Returns the peers for which either step failed.
+        """
         told = set(peers)
         for start in range(0, len(records), FACTS_MAX):
             told &= await self._others.tell(records[start : start + FACTS_MAX])

@@ -40,7 +40,7 @@ class TokenPins(Struct, frozen=True, array_like=True):
 
 
 class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
-    """The content of `node.sealed`."""
+    """An HSM node's identity and secrets, such as its private key, as stored in the encrypted file `node.sealed`."""
 
     cluster_id: str
     node: NodeId

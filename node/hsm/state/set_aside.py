@@ -72,7 +72,7 @@ def undone_removals(state: ReplicatedState) -> Iterator[NodeId]:
 
 
 def unlisted_members(state: ReplicatedState) -> list[Fact]:
-    """Returns the records of the members that a retired CA has admitted, and that the current one doesn't know."""
+    """Returns the membership records of HSM nodes that joined under a former CA, and that a CA rotation left out."""
     return [record for record in _undone_member_records(state) if state.store.get(record.kind, record.name) is None]
 
 
@@ -111,7 +111,8 @@ def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
 def _signed_again(record: Fact, state: ReplicatedState) -> Fact:
     """Returns the record, signed again by this member if its signature no longer verifies.
 
-    That happens if its signer isn't a member, or if another member has that name now.
+    A signature stops verifying if the original signer is no longer listed as a member, or if a different node now has
+    the signer's name.
     """
     if _is_signed(record, state, state.key_of):
         return record
@@ -128,9 +129,10 @@ def _is_signed(record: Fact, state: ReplicatedState, key_of: Callable[[str], byt
 
 
 def is_new_key(record: Fact, lookup: Lookup) -> bool:
-    """Whether a record holds a key or an object's attributes, and is absent from the store that `lookup` reads.
+    """Whether `record` belongs to a key, and is missing from the record store that `lookup` reads.
 
-    Attributes count because clients can't see an application key without them.
+    It belongs to a key if it holds key material or an object's attributes. Attributes are included because clients
+    can't see a crypto user's key without them.
     """
     is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
     return is_key and lookup(record.kind, record.name) is None
@@ -163,7 +165,10 @@ def _describe_membership(record: Fact, state: ReplicatedState) -> str:
 
 
 def describe_update(record: Fact) -> str:
-    """Describes an update so that the officer can repeat it. Returns "" for internal records."""
+    """Describes an update that was undone after a CA rotation, so that the officer can repeat it.
+
+    Returns "" for records that the HSM nodes write for their own use.
+    """
     if is_kmip_object(record):
         uid = record.name.removeprefix(KMIP_OBJECT).decode(errors="replace")
         return f"a change, revocation or the destruction of KMIP object {uid}"

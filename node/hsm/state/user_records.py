@@ -38,16 +38,19 @@ def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None
 
 
 def account_permission(name: str, user: UserFact) -> Permission:
-    """Returns the permission that stands for the user's existence, and that deleting the user takes away."""
+    """Returns the identifier under which a deletion of this HSM user is recorded.
+
+    A deletion is stored as the revocation of a `Permission`, so that no concurrent update of the user can undo it.
+    """
     if isinstance(user, CryptoUserFact):
         return Permission(FactKind.CRYPTO_USER, name.encode(), user.generation)
     return Permission(FactKind.USER, name.encode())
 
 
 def password_permission(name: str, user: UserFact) -> Permission:
-    """Returns the handle under which the officer's resets of this user's password are recorded.
+    """Returns the identifier under which the officer's resets of this HSM user's password are recorded.
 
-    Each reset is stored as revoking a permission: that of logging in with any other password.
+    A reset is stored as the revocation of a `Permission`, so that no concurrent update can bring an old password back.
     """
     account = account_permission(name, user)
     return Permission(account.kind, account.name, f"password{account.detail}")

@@ -209,9 +209,10 @@ class Token(Protocol):
         ...
 
     async def back_up_masking_keys(self, recovery_key: bytes) -> bytes:
-        """Wraps all masking keys under an RSA-3072 recovery key (SubjectPublicKeyInfo, DER). See `recovery.py`.
+        """Exports the masking keys, which wrap all replicated keys, for a backup (see `recovery.py`).
 
-        The caller must have verified that the officer signed `recovery_key`. Raises `KeyNotAccepted`.
+        They are wrapped under `recovery_key`, an RSA-3072 public key (SubjectPublicKeyInfo, DER). The caller must have
+        verified that the officer signed `recovery_key`. Raises `KeyNotAccepted`.
         """
         ...
 

@@ -54,9 +54,9 @@ PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
 
 
 def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
-    """Returns the ids in `held` with their generation, the number of the key rotation, replaced by `generation`.
+    """Returns the ids of the masking (key-wrapping) keys that replace those in `held` in rotation number `generation`.
 
-    These identify the masking (key-wrapping) keys that correspond to the held ones after that rotation.
+    An id consists of a rotation's number and a purpose, so the result has one id for each purpose in `held`.
     """
     return {MaskingKeyId(generation, id_.purpose) for id_ in held}
 

@@ -35,7 +35,11 @@ def size_of(key_type: KeyType) -> int:
 
 
 def check_operation(key_type: KeyType, operation: Operation) -> None:
-    """Raises `MechanismRefused`, or `CiphertextRefused` for a ciphertext of an impossible length."""
+    """Checks that an operation's mechanism, parameters and input length are valid for a key of this type.
+
+    Raises `CiphertextRefused` for a ciphertext or MAC of an impossible length, and `MechanismRefused` for any other
+    problem.
+    """
     mechanism, length, size = operation.mechanism, len(operation.data), _SIZES[key_type]
     if mechanism not in _MECHANISMS[key_type]:
         raise MechanismRefused(f"{mechanism} doesn't work with {key_type} keys")

@@ -299,7 +299,7 @@ class SoftwareToken:
         return ciphers
 
     def _masking_key(self, purpose: Purpose) -> bytes:
-        """Returns the masking key that wraps new keys."""
+        """Returns the current masking key, under which new keys of this category are wrapped for replication."""
         key = self._masking_keys.get((self.masking_generation, purpose))
         if key is None:
             raise TokenFailed(NOT_ENABLED[purpose])

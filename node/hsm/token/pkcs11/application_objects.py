@@ -64,7 +64,11 @@ def read_public_key(token: OpenToken, key_type: KeyType, object_: int) -> Public
 
 
 def is_whole(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
-    """Whether a key's import into the token was completed. Much faster than `is_proved`, because it signs nothing."""
+    """Whether a key in the token is complete, and not the partial object that an interrupted import leaves.
+
+    It compares the key with `proof`, the key's stored check value. For a private key this is much faster than the full
+    check, `is_proved`, because it makes no test signature.
+    """
     if key_type.is_symmetric:
         return is_proved(token, key_type, key, proof)
     return _public_key(token, key_type, key, proof) is not None

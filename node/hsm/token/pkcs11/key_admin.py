@@ -106,9 +106,10 @@ class KeyAdmin:
         return [b""] if self._unrestricted_masking_keys() else []
 
     def _unrestricted_masking_keys(self) -> list[int]:
-        """Returns the token's copies of the cluster's first masking (key-wrapping) key that allow every mechanism.
+        """Returns the handles of copies of the first masking (key-wrapping) key that lack CKA_ALLOWED_MECHANISMS.
 
-        Release 0.2.0 stored the key that way. A copy counts only if the module supports CKA_ALLOWED_MECHANISMS.
+        Release 0.2.0 stored the key without that restriction. If the PKCS #11 module doesn't support the attribute, its
+        absence isn't reported.
         """
         template = self._masking_template()
         keys = (key.handle for key in self._token.marked(MASKING_KEY_LABEL))
@@ -238,9 +239,10 @@ class KeyAdmin:
             raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
 
     def _ignores_attributes(self, key: int, witness: bytes) -> bool:
-        """Whether the token ignores the masking key's attributes.
+        """Whether the token fails to enforce the PKCS #11 attributes that protect `key`, a masking (key-wrapping) key.
 
-        Tests whether it can unwrap a tenant key as readable, or wrap the masking key under an untrusted key.
+        It tries two operations that must fail: unwrapping the test key `witness` as a readable key, and wrapping `key`
+        under a key that isn't marked as trusted.
         """
         wrapped = witness[:-PROOF_BYTES]
         if self._token.unwrap_bypass(wrapped, TENANT_KEY, under=key, mechanism=Mechanisms.AES_KEY_WRAP):
@@ -347,7 +349,7 @@ class KeyAdmin:
         return []
 
     def _opens(self, wrapped: bytes, *, under: int) -> bool:
-        """Whether this wrapped tenant key can be unwrapped. Stores nothing."""
+        """Whether the key with the handle `under` unwraps `wrapped` to a valid AES key. Nothing stays in the token."""
         try:
             key = self._unwrap(
                 wrapped[:-PROOF_BYTES], temporary(TENANT_KEY), under=under, mechanism=Mechanisms.AES_KEY_WRAP

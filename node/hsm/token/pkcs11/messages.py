@@ -224,9 +224,10 @@ class MakeTransportKey(Call, frozen=True):
 
 
 class WrapMaskingKey(Call, frozen=True):
-    """Wraps the masking keys for a member or a backup. The response packs one RSA block for each.
+    """Exports the token's masking (key-wrapping) keys under the RSA public key of another HSM node or of a backup.
 
-    Slow, because it logs in as the officer and then as the user again, which rereads the label of every key.
+    The response has one RSA ciphertext for each masking key. The call is slow, because the worker logs in as the
+    security officer and then as the user again, after which it must reread the label of every key.
     """
 
     seconds: ClassVar[float] = 300.0
@@ -266,7 +267,10 @@ class ApplicationKeyCall(Call, frozen=True):
 
 
 class MakeApplicationKey(ApplicationKeyCall, frozen=True):
-    """Returns a new key's wrapped form and public key. RSA-4096 takes minutes on slow hardware."""
+    """Generates a key for a crypto user, and returns the wrapped key and its public key.
+
+    RSA-4096 takes minutes on slow hardware.
+    """
 
     seconds: ClassVar[float] = 300.0
 

@@ -35,7 +35,7 @@ MARK_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class FoundKey:
-    """An object in the token, not yet verified as the node's own."""
+    """The handle and CKA_ID of an object in the token, before any check that this node stored the object."""
 
     handle: int
     id_: bytes
@@ -43,7 +43,7 @@ class FoundKey:
 
 @dataclass(frozen=True, slots=True)
 class TenantKey:
-    """A tenant key in the token, verified as the node's own."""
+    """A custom key store's AES key in the token, verified to have been stored by this node and not by somebody else."""
 
     handle: int
     proof: bytes
@@ -119,7 +119,10 @@ class OpenToken:
         return nonce + tag
 
     def is_proved(self, key: int, proof: bytes) -> bool:
-        """Whether `proof` (a nonce and an empty message's GCM tag) is valid for `key`. False on any error."""
+        """Whether the AES key with the handle `key` matches the key check value `proof`.
+
+        The check value is a nonce and the GCM tag of an empty message. Any error from the PKCS #11 module gives False.
+        """
         try:
             self.module.decrypt(self.session, key, proof[:NONCE_BYTES], proof[NONCE_BYTES:], PROOF_AAD)
         except Pkcs11Error:

@@ -55,9 +55,9 @@ class WorkerProcess:
         self._forget.add(name)
 
     async def ask(self, calls: Sequence[AnyCall]) -> Sequence[Answer]:
-        """Returns the responses in the order of the calls.
+        """Sends a batch of calls to the PKCS #11 worker process, and returns its responses in the same order.
 
-        Raises `ProcessEnded`, after which the process is unusable.
+        Raises `ProcessEnded` if the process exits or times out. This object can't be used after that.
         """
         seconds = max(call.seconds for call in calls)
         forget, self._forget = sorted(self._forget), set()

@@ -228,9 +228,9 @@ class Pkcs11Token:
         return modulus
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
-        """Wraps all masking keys for another member's token.
+        """Exports the masking keys, which wrap all replicated keys, under the RSA public key of another member's token.
 
-        `transport_key` is the modulus of an RSA key. Its exponent is always 65,537.
+        `transport_key` is that public key's modulus. The exponent is always 65,537.
         """
         if int.from_bytes(transport_key, "big").bit_length() != TRANSPORT_KEY_BITS or not transport_key[-1] & 1:
             raise KeyNotAccepted("this is not a PKCS #11 token's transport key")
