@@ -13,8 +13,6 @@ from shamir_mnemonic.share import Share
 from shamir_mnemonic.wordlist import WORDLIST
 
 SHARES_MAX: Final = 16  # SLIP-0039.
-DEFAULT_THRESHOLD: Final = 3
-DEFAULT_COUNT: Final = 5
 WORDS: Final = 33
 """The number of words in each share of a 32-byte secret."""
 TEXT_CHARACTERS_MAX: Final = 1_000

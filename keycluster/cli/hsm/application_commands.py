@@ -114,16 +114,29 @@ def _add_users(
     delete_key.add_argument("name", metavar="OBJECT", help="the name that `hsm user keys` shows: 32 hexadecimal digits")
     for parser in (delete, delete_key):
         parser.add_argument("--force", action="store_true", help="also delete objects with CKA_DESTROYABLE false")
-    change = _user_command(group, "change-password", "change your own password, as a crypto user", later)
+    change = _user_command(
+        group,
+        "change-password",
+        "change your own password, as a crypto user",
+        later("application_keys", "run_change_password"),
+    )
     change.add_argument(
         "--new-password-file", type=Path, metavar="FILE", help="read the new password from this file (default: prompt)"
     )
 
 
 def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentParser]", later: Later) -> None:
-    generate = _user_command(group, "generate", "generate a key inside the HSMs", later)
+    generate = _user_command(
+        group, "generate", "generate a key inside the HSMs", later("application_keys", "run_generate")
+    )
     generate.add_argument("--type", required=True, choices=KEY_TYPES, metavar="TYPE", help=", ".join(KEY_TYPES))
-    imported = _user_command(group, "import", "import an existing key", later, description=IMPORT_DESCRIPTION)
+    imported = _user_command(
+        group,
+        "import",
+        "import an existing key",
+        later("application_keys", "run_import"),
+        description=IMPORT_DESCRIPTION,
+    )
     _add_input(imported, "a private key (PEM or DER), or with --aes or --hmac the key's raw bytes")
     secret = imported.add_mutually_exclusive_group()
     secret.add_argument("--aes", action="store_true", help="the file holds an AES key")
@@ -148,23 +161,46 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
             help="a PKCS #11 mechanism that the key allows, such as CKM_AES_CBC_PAD; repeat for more "
             "(default: all; for AES, only CKM_AES_GCM)",
         )
-    _user_command(group, "list", "list the keys and certificates that you can use", later, logs_in=False)
-    share = _user_command(group, "share", "let another user use a key", later)
+    _user_command(
+        group,
+        "list",
+        "list the keys and certificates that you can use",
+        later("application_keys", "run_list"),
+        logs_in=False,
+    )
+    share = _user_command(group, "share", "let another user use a key", later("application_keys", "run_share"))
     _add_key(share)
     share.add_argument("user", metavar="USER", help="the other crypto user, or kmip/GROUP for KMIP clients")
-    unshare = _user_command(group, "unshare", "stop sharing a key, or remove one that is shared with you", later)
+    unshare = _user_command(
+        group,
+        "unshare",
+        "stop sharing a key, or remove one that is shared with you",
+        later("application_keys", "run_unshare"),
+    )
     _add_key(unshare)
     unshare.add_argument("user", metavar="USER", nargs="?", help="the crypto user or kmip/GROUP (default: yourself)")
-    _add_key(_user_command(group, "delete", "permanently delete a key and its certificates", later))
+    _add_key(
+        _user_command(
+            group, "delete", "permanently delete a key and its certificates", later("application_keys", "run_delete")
+        )
+    )
 
 
 def _add_key_use(group: "argparse._SubParsersAction[argparse.ArgumentParser]", later: Later) -> None:
-    public = _user_command(group, "public-key", "print a key's public key as PEM", later, logs_in=False)
-    sign = _user_command(group, "sign", "sign a file", later, description=SIGN_DESCRIPTION)
+    public = _user_command(
+        group,
+        "public-key",
+        "print a key's public key as PEM",
+        later("application_keys", "run_public_key"),
+        logs_in=False,
+    )
+    sign = _user_command(
+        group, "sign", "sign a file", later("application_keys", "run_sign"), description=SIGN_DESCRIPTION
+    )
     _add_input(sign, "the file to sign")
     sign.add_argument("--out", type=Path, required=True, metavar="FILE", help="where to write the signature")
     sign.add_argument("--pss", action="store_true", help="use RSA-PSS instead of PKCS #1 v1.5")
-    csr = _user_command(group, "csr", "create a certificate signing request", later)
+    csr = _user_command(group, "csr", "create a certificate signing request", later("application_keys", "run_csr"))
     csr.add_argument(
         "--subject-name", dest="subject", required=True, metavar="NAME", help="for example CN=www.example.com,O=Example"
     )
@@ -175,7 +211,12 @@ def _add_key_use(group: "argparse._SubParsersAction[argparse.ArgumentParser]", l
     for parser in (sign, csr):
         parser.add_argument("--hash", choices=HASHES, default="sha256", help="the hash function (default: sha256)")
         parser.add_argument("--force", action="store_true", help="replace an existing file")
-    certificate = _user_command(group, "certificate", "print a key's certificate, or store a new one", later)
+    certificate = _user_command(
+        group,
+        "certificate",
+        "print a key's certificate, or store a new one",
+        later("application_keys", "run_certificate"),
+    )
     _add_input(certificate, "store this certificate (PEM or DER) in place of the current one", required=False)
     for parser in (public, sign, csr, certificate):
         _add_key(parser)
@@ -193,7 +234,7 @@ def _user_command(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]",
     name: str,
     help_text: str,
-    later: Later,
+    run: Run,
     *,
     description: str = "",
     logs_in: bool = True,
@@ -211,5 +252,5 @@ def _user_command(
         if logs_in
         else "ignored: this command needs no password",
     )
-    parser.set_defaults(run=later("application_keys", f"run_{name.replace('-', '_')}"))
+    parser.set_defaults(run=run)
     return parser

@@ -5,7 +5,7 @@ directories, which together form the trail.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import date, datetime
+from datetime import date
 from typing import Final
 
 from keycluster.node.audit.digests.signing_key import PUBLIC_KEYS
@@ -46,11 +46,6 @@ class TrailFiles:
                     listed(len(self._sources))
             self.notes += notes_in(source)
         self.names: Sequence[str] = sorted(self._sources)
-
-    @property
-    def removed_until(self) -> dict[str, datetime]:
-        """The latest time that any removal note claims, signed or not, by region."""
-        return {note.region: note.until for note in sorted(self.notes, key=lambda note: note.until)}
 
     def undated(self, prefix: str) -> list[str]:
         """Lists a chain's files of 1970, whatever `since` is, and lets `read` find them. Raises OSError."""
