@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from keycluster.cluster import features
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Context, fold
+from keycluster.cluster.policies import KEYS, Context, fold
 from keycluster.cluster.policies.condition_keys import (
     MFA_PRESENT,
     ORGANISATION_ID,
@@ -50,7 +50,6 @@ NO_VALUES: Final[Values] = {}
 
 _PREFIXES: Final = {"kms:ReEncryptFrom": "source_", "kms:ReEncryptTo": "destination_"}
 """The prefix of the ReEncrypt request fields that belong to each of its two keys."""
-_MISSING: Final = object()
 
 
 class Sender(NamedTuple):
@@ -203,14 +202,20 @@ FACTS_OF_CALLER: Final = {
     "aws:SourceIp": "source",
     "aws:TokenIssueTime": "access_key_id",
 }
-_MEMBERS: Final = {
+REQUEST_ALIAS: Final = "kms:RequestAlias"
+FACTS_OF_REQUEST: Final = {
     "kms:DataKeyPairSpec": "key_pair_spec",
+    "kms:EncryptionAlgorithm": "encryption_algorithm",
     "kms:KeyAgreementAlgorithm": "key_agreement_algorithm",
     "kms:MacAlgorithm": "mac_algorithm",
     "kms:MessageType": "message_type",
+    REQUEST_ALIAS: "key_id",
     "kms:SigningAlgorithm": "signing_algorithm",
 }
-FACTS_OF_REQUEST: Final = {**_MEMBERS, "kms:EncryptionAlgorithm": "encryption_algorithm", "kms:RequestAlias": "key_id"}
+REQUEST_FIELDS: Final = {**FACTS_OF_REQUEST, CONTEXT_PAIR: "encryption_context"}
+"""The request field that gives each condition key its value, for the actions that `condition_keys.py` declares."""
+_DEFAULTS: Final = {"kms:EncryptionAlgorithm": SYMMETRIC_DEFAULT, "kms:MessageType": RAW}
+"""A Deny of the default must also apply if the field is omitted."""
 TIME_KEYS: Final = frozenset({"aws:CurrentTime", "aws:EpochTime"})
 """The condition keys that change every second.
 
@@ -238,7 +243,8 @@ def values_of_key(key: KeyRecord) -> Values:
 
 def encryption_context_of(action: str, request: Any) -> Mapping[str, str] | None:
     """The encryption context that the request has for this action."""
-    found: Mapping[str, str] | None = getattr(request, member_for(action, "encryption_context"), None)
+    field = condition_fields(action).get(CONTEXT_PAIR)
+    found: Mapping[str, str] | None = None if field is None or request is None else getattr(request, field)
     return found
 
 
@@ -247,25 +253,30 @@ def member_for(action: str, name: str) -> str:
     return _PREFIXES[action] + name if action in _PREFIXES else name
 
 
+@lru_cache(maxsize=512)
+def condition_fields(action: str) -> Mapping[str, str]:
+    """Returns the request field for each condition key of an action that uses or describes a key.
+
+    A node checks these against the request types when it starts (`node/operations/registry.py`). The field is "" if
+    the condition always has its default.
+    """
+    if action not in KEYS[fold(REQUEST_ALIAS)].actions:  # A grant's encryption context comes from its constraint.
+        return {}
+    declared = (name for name in REQUEST_FIELDS if action in KEYS[fold(name)].actions)
+    fields = {name: member_for(action, REQUEST_FIELDS[name]) for name in declared}
+    return fields | {"kms:EncryptionAlgorithm": ""} if action.startswith("kms:GenerateDataKey") else fields
+
+
 def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[str, ...]]:
     """Returns the condition values of a request to use or describe a key. `request` is a KMS wire type, or None."""
-    prefix = _PREFIXES.get(action, "")
-    reference = getattr(request, prefix + "key_id", None)
-    encryption_context: Any = getattr(request, prefix + "encryption_context", _MISSING)
     values: dict[tuple[str, str], tuple[str, ...]] = {}
-    if reference and ALIAS_PREFIX in reference:
-        values["kms:RequestAlias", ""] = (reference[reference.index(ALIAS_PREFIX) :],)
-    if action in ("kms:Sign", "kms:Verify"):
-        values["kms:MessageType", ""] = (RAW,)  # A Deny of the default must also apply if the field is omitted.
-    for condition, member in _MEMBERS.items():
-        if said := getattr(request, member, None):
-            values[condition, ""] = (said,)
-    if encryption_context is _MISSING:
-        return values
-    values["kms:EncryptionAlgorithm", ""] = (
-        getattr(request, prefix + "encryption_algorithm", None) or SYMMETRIC_DEFAULT,
-    )
-    if encryption_context:
+    for condition, field in condition_fields(action).items():
+        given = getattr(request, field) if field and request is not None else None
+        if condition == REQUEST_ALIAS:
+            given = given[given.index(ALIAS_PREFIX) :] if given and ALIAS_PREFIX in given else None
+        if condition != CONTEXT_PAIR and (given := given or _DEFAULTS.get(condition)):
+            values[condition, ""] = (given,)
+    if encryption_context := encryption_context_of(action, request):
         values["kms:EncryptionContextKeys", ""] = tuple(encryption_context)
         for name, value in encryption_context.items():
             at = ("kms:EncryptionContext", fold(name))

@@ -30,10 +30,13 @@ from keycluster.cluster.authorisation.principals import (
     token_context,
 )
 from keycluster.cluster.authorisation.request_context import (
+    CONTEXT_PAIR,
     NO_VALUES,
+    REQUEST_ALIAS,
     ContextLoader,
     Sender,
     Values,
+    condition_fields,
     values_of_command,
     values_of_key,
     values_of_request,
@@ -41,7 +44,6 @@ from keycluster.cluster.authorisation.request_context import (
 from keycluster.cluster.authorisation.resolve import NO_KEY, alias_arn, key_arn, resolve
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.policies import (
-    KEYS,
     AccessRequest,
     Context,
     Decision,
@@ -397,12 +399,8 @@ class SimulatedRequest:
 
 def _values_of_use(asked: SimulatedAction, reference: str) -> Values:
     """Returns the condition values of a simulated request to use or describe a key."""
-    request = SimpleNamespace()
-    for prefix in ("", "source_", "destination_"):  # ReEncrypt has prefixed fields for its two keys.
-        if asked.action in KEYS["kms:requestalias"].actions:
-            setattr(request, f"{prefix}key_id", reference)
-        if asked.action in KEYS["kms:encryptionalgorithm"].actions:
-            setattr(request, f"{prefix}encryption_context", asked.encryption_context)
+    given = {REQUEST_ALIAS: reference, CONTEXT_PAIR: asked.encryption_context}
+    request = SimpleNamespace(**{field: given.get(name) for name, field in condition_fields(asked.action).items()})
     values = values_of_request(asked.action, request)
     if asked.action.startswith("kms:ReEncrypt"):
         values["kms:ReEncryptOnSameKey", ""] = ("false",)

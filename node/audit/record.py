@@ -162,3 +162,23 @@ PARAMETERS: Final[dict[str, Callable[[Any], tuple[Any, ...]]]] = {
     name: _getter(operation.recorded) for name, operation in OPERATIONS.items()
 }
 """Functions that extract `AuditRecord.parameters` from a request, by operation name."""
+
+_WITH_MATERIAL: Final = (
+    "Decrypt", "GenerateDataKey", "GenerateDataKeyWithoutPlaintext", "GenerateDataKeyPair",
+    "GenerateDataKeyPairWithoutPlaintext", "ImportKeyMaterial", "DeleteImportedKeyMaterial",
+)  # fmt: skip
+_WITH_KEY: Final = (
+    *_WITH_MATERIAL, "Encrypt", "ReEncrypt", "GetPublicKey", "Sign", "Verify", "DeriveSharedSecret", "Encapsulate",
+    "Decapsulate", "GenerateMac", "VerifyMac", "ScheduleKeyDeletion", "CancelKeyDeletion", "RotateKeyOnDemand",
+    "GetKeyRotationStatus", "GetParametersForImport", "GetKeyLastUsage", "PromoteReplica", "DropReplica",
+    "ReadmitReplica", "AcceptSingleCopy",
+)  # fmt: skip
+RESPONSE_FIELDS: Final = {
+    "key_id": frozenset(_WITH_KEY),
+    "key_metadata": frozenset({"CreateKey", "DescribeKey"}),
+    "key_material_id": frozenset(_WITH_MATERIAL),
+}
+"""The response fields that name a record's key and its material, each with the operations whose responses have it.
+
+A node checks these against the response types when it starts (`node/operations/registry.py`).
+"""

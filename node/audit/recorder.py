@@ -18,6 +18,7 @@ from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, UnknownOperationException
+from keycluster.cluster.wire.operations import ReEncryptResponse
 from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.node.audit import writes
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails, CallResult
@@ -29,6 +30,7 @@ from keycluster.node.audit.record import (
     MADE_UP,
     PARAMETERS,
     REFUSALS,
+    RESPONSE_FIELDS,
     VERSION,
     AuditRecord,
     RecordedCaller,
@@ -56,6 +58,18 @@ _NO_ACCOUNT: Final = "anonymous"
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 Resources = Mapping[str, Audience]
+
+
+def _key_and_material(operation: str, response: Any) -> tuple[str, Any]:
+    """Returns the key's ARN or id in a response, or "", and the id of its material if the response has one."""
+    if response is None:
+        return "", None
+    if operation == "Encrypt" and response.encryption_algorithm == SYMMETRIC_DEFAULT:
+        return response.key_id, response.ciphertext_blob[BACKING_KEY]
+    if operation in RESPONSE_FIELDS["key_id"]:
+        material = response.key_material_id if operation in RESPONSE_FIELDS["key_material_id"] else None
+        return response.key_id or "", material
+    return response.key_metadata.arn if operation in RESPONSE_FIELDS["key_metadata"] else "", None
 
 
 def _no_session(_caller: Caller) -> None:
@@ -92,10 +106,7 @@ class AuditRecorder:
         details = answer.details or _NO_DETAILS
         number = self._numbers.get(account, 0) + 1
         get, request = PARAMETERS.get(operation), answer.request
-        key: Any = getattr(response, "key_id", None) or getattr(getattr(response, "key_metadata", None), "arn", "")
-        material: Any = getattr(response, "key_material_id", None)
-        if operation == "Encrypt" and getattr(response, "encryption_algorithm", "") == SYMMETRIC_DEFAULT:
-            material = getattr(response, "ciphertext_blob", b"")[BACKING_KEY]
+        key, material = _key_and_material(operation, response)
         record = AuditRecord(
             account,
             number,
@@ -125,8 +136,8 @@ class AuditRecorder:
             self._put_all(record, _with(key, resources))
         if error is None and operation in USES and record.time:
             self._uses[key] = use = (record.time, operation, request_id, account, number)
-            if operation == "ReEncrypt":
-                self._uses[getattr(response, "source_key_id", "")] = use
+            if isinstance(response, ReEncryptResponse):
+                self._uses[response.source_key_id or ""] = use
         if caller.identity and operation in OPERATIONS and record.time:
             if caller.access_key_id.startswith(USER_KEY_PREFIX):
                 self._uses[caller.access_key_id] = (record.time, operation, request_id, account, number)

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster.authorisation.request_context import REQUEST_FIELDS, condition_fields, member_for
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.operation import Operation, Plane, Service
@@ -10,7 +11,7 @@ from keycluster.cluster.wire import access, admin, iam, nodes, sts, trail
 from keycluster.cluster.wire import custody as custody_wire
 from keycluster.cluster.wire import hsm_clusters as hsm_wire
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.audit.record import IMPLIED_PARAMETERS
+from keycluster.node.audit.record import IMPLIED_PARAMETERS, RESPONSE_FIELDS
 from keycluster.node.operations.handlers.audit import digests, lookup, spools, usage, verification
 from keycluster.node.operations.handlers.iam import (
     absent_resources,
@@ -160,11 +161,22 @@ def _type(operation: Operation, role: str) -> type[wire.Shape]:
 
 
 def _check_fields(operation: Operation) -> None:
-    """Raises InvariantBroken if a declaration names a field that the operation's request or response lacks."""
+    """Raises InvariantBroken if the declarations disagree with the fields of the operation's request or response."""
     named = {*operation.recorded, *operation.resources, *operation.refused} - IMPLIED_PARAMETERS
     unknown = named.difference(request_type(operation).__struct_fields__)
     unknown |= set(operation.shown).difference(response_type(operation).__struct_encode_fields__)
     require(not unknown, f"{operation.name} has no fields {unknown}")
+    for field, names in RESPONSE_FIELDS.items():
+        has_field = field in response_type(operation).__struct_fields__
+        require(has_field == (operation.name in names), f"RESPONSE_FIELDS is wrong about {field} of {operation.name}")
+    for action in filter(None, (operation.action, operation.destination_action)):
+        # In both directions: a Deny on a condition key that the action doesn't declare would never apply.
+        possible = {member_for(action, field) for field in REQUEST_FIELDS.values() if operation.aliases}
+        declared = {*condition_fields(action).values()} - {""}
+        require(
+            declared == possible.intersection(request_type(operation).__struct_fields__),
+            f"the condition keys of {action} don't match the fields of {operation.name}",
+        )
 
 
 for _operation in OPERATIONS.values():

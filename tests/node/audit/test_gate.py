@@ -2,13 +2,13 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 import trio
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import InvalidSignatureException, KeyUnavailableException, ThrottlingException
+from keycluster.cluster.wire.operations import DecryptResponse
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.record import REFUSALS, RequestOrigin
@@ -18,7 +18,7 @@ from keycluster.node.audit.spool import Judged, RecordNotDurable
 from tests.support.node.api.region import KeptAtOnce, pass_out
 
 CALLER = Caller(AccountId("111122223333"), "arn:aws:iam::111122223333:root", "AKIA", 1, "192.0.2.1")
-RESPONSE = msgspec.Struct()
+RESPONSE = DecryptResponse(key_id="", plaintext=b"", encryption_algorithm="SYMMETRIC_DEFAULT")
 
 
 class Refusing(KeptAtOnce):
