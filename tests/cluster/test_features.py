@@ -44,7 +44,7 @@ OTHER_VERSIONS = {
     "node/hsm/kmip/messages.py": ["version"],
     "node/hsm/kmip/shared_objects.py": ["kept.version"],
     "node/hsm/officer/ceremony.py": ["record.version"],
-    "node/hsm/state/counts.py": ["record.version"],
+    "node/hsm/run.py": ["reported_version(self.sharing, self.config.node)"],
     "node/hsm/state/rotation_attempts.py": ["record.version"],
     "node/links/server.py": ["hello.version"],
     "node/membership/join_messages.py": ["admission.version"],
