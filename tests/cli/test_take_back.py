@@ -16,8 +16,10 @@ from keycluster.cli.backup import backup_commands
 from keycluster.cli.backup.take_back import command
 from keycluster.cli.backup.take_back.lost_keys import KeyCopy, LostKey
 from keycluster.cluster.crypto.token import generation_of
+from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
 from keycluster.node.archive import rollback
+from keycluster.node.archive.directory import DirectoryArchive
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.system.environment import real_environment
@@ -208,3 +210,20 @@ def test_a_key_in_hsms_and_a_disputed_policy_are_refused(fields, remedy):
     keys = (KeyRecord("id", TENANT, 0, KeyState.ENABLED, (), **given) for given in ({}, fields))
     copies = [KeyCopy(key, None, time, f"timeline {time}", None) for time, key in enumerate(keys)]
     assert remedy in LostKey(exists=False, copies=copies).refusal(has_default_policy=False)
+
+
+async def test_key_rotate_says_rotated_only_once_the_archive_has_the_material(tmp_path, monkeypatch):
+    async def refuse(*_arguments, **_named):
+        raise ObjectStoreFailed("unreachable")
+
+    async with archived(tmp_path) as (patient, _), client_of(patient.region, "n0") as client:
+        key = await new_key(client)
+        for outcome in ("is rotated", "is NOT rotated yet"):
+            before = await current_material(client, key)
+            await patient.run(f"key rotate {key}")
+            assert outcome in patient.output
+            assert (await current_material(client, key) != before) is (outcome == "is rotated")
+            monkeypatch.setattr(DirectoryArchive, "create", refuse)
+            monkeypatch.setattr("keycluster.cli.keys.key_commands.ROTATION_WAIT_S", 1)
+        await patient.run(f"key rotations {key}")
+        assert "a rotation is unfinished" in patient.output

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
 from keycluster.cli.common.arguments import pair, positive
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
 """The action of a key command. It takes the client, the key's id or ARN, and the options."""
+
+ROTATION_WAIT_S: Final = 10.0
+ROTATION_POLL_S: Final = 0.5
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -298,9 +301,27 @@ def _schedule_deletion(options: argparse.Namespace, output: Output) -> None:
 
 
 def _rotate(options: argparse.Namespace, output: Output) -> None:
-    response, name = with_key(options, lambda client, key: client.rotate_key_on_demand(key_id=key))
-    condition = " as soon as all its replicas have the new material" if "/mrk-" in (response.key_id or "") else ""
-    output.result(response, lines=[f"{name} is rotated{condition}"])
+    """Says "rotated" only once the new material encrypts, because the user may re-encrypt data next."""
+    import anyio
+
+    from keycluster.cluster.wire.errors import KmsError
+
+    async def act(client: "KeyClient", key: str) -> tuple[Any, str]:
+        response = await client.rotate_key_on_demand(key_id=key)
+        try:
+            with anyio.move_on_after(ROTATION_WAIT_S):
+                while (await client.get_key_rotation_status(key_id=key)).on_demand_rotation_start_date:
+                    await anyio.sleep(ROTATION_POLL_S)
+                return response, "is rotated"
+        except KmsError as error:  # The rotation was accepted, so the command must not fail.
+            return response, f"has begun a rotation. Whether that has finished wasn't checked ({error.code})"
+        return response, (
+            "is NOT rotated yet: its old material encrypts until the archive and any replicas have the new one. "
+            "See `keycluster key rotations`"
+        )
+
+    (response, outcome), name = with_key(options, act)
+    output.result(response, lines=[f"{name} {outcome}"])
 
 
 def _rotations(options: argparse.Namespace, output: Output) -> None:
@@ -321,6 +342,8 @@ def _rotations(options: argparse.Namespace, output: Output) -> None:
             row += [one.key_material_state, one.import_state, when(one.valid_to), one.key_material_description or "-"]
     if not output.json:
         print(f"automatic rotation: {period}")
+        if started := status.on_demand_rotation_start_date:
+            print(f"a rotation is unfinished since {when(started)}: the old material still encrypts")
     output.table(columns, rows, value={"Status": status, "Rotations": done.rotations})
 
 
