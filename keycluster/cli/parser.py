@@ -84,7 +84,11 @@ class Parser(argparse.ArgumentParser):
             return
         for word in takewhile("--".__ne__, words):
             flag = word.partition("=")[0]
-            if flag in LEADING_OPTIONS and not self._get_option_tuples(flag):
+            if (
+                flag in LEADING_OPTIONS
+                and flag not in self._option_string_actions
+                and not self._get_option_tuples(flag)
+            ):
                 self.error(f"`{_name(self)}` doesn't take {flag}")
 
     def _get_option_tuples(self, option_string: str) -> Any:
