@@ -66,9 +66,10 @@ class CaChain:
 
     @cached_property
     def ids(self) -> tuple[bytes, ...]:
-        """The ids of all CAs that the tenant has had, oldest first. Members send one to say which CA they use.
+        """The ids of all CAs that the tenant has had, oldest first.
 
-        The first CA's id is empty, because members with version 2 of the HSM link protocol send no id.
+        An HSM node sends such an id to tell its peers which CA it uses. The first CA's id is the empty string, to match
+        older nodes (link protocol version 2), which send no id.
         """
         return b"", *map(ca_id, self.cas[1:])
 
@@ -112,7 +113,7 @@ class CaChain:
             raise RecordRefused("the record is for a rotation that hasn't happened")
 
     def issuer_of(self, certificate: bytes) -> int | None:
-        """Returns the generation of the CA that signed a certificate, or None if none did."""
+        """Returns the position of the certificate's issuer among the tenant's CAs (0 is the oldest), or None."""
         return next((n for n in reversed(range(len(self.cas))) if _is_issued_by(certificate, self.cas[n])), None)
 
     def links(self, generation: int) -> tuple[bytes, ...]:
@@ -125,12 +126,13 @@ class CaChain:
     def renew_by_s(self, generation: int) -> int:
         """Returns the deadline for replacing client certificates from retired CA number `generation`, in Unix seconds.
 
-        Each rotation since that CA has set a deadline, and the earliest applies.
+        Every CA rotation sets a deadline for the certificates of earlier CAs. If several rotations have followed this
+        CA, the earliest of their deadlines applies.
         """
         return min(rotation.renew_by_s for rotation in self.rotations[generation:])
 
     def has_confirmed(self, certificate: bytes) -> bool:
-        """Whether this client certificate is among those that the officer allowed to outlast the latest CA rotation."""
+        """Whether the administrator listed this client certificate as still trusted during the latest CA rotation."""
         return certificate_digest(certificate) in self._confirmed
 
     @cached_property

@@ -1,7 +1,8 @@
 """Authorises, dispatches and logs the requests to an HSM node (`cluster/wire/hsm.py`).
 
-Every command is logged before its response is sent. Replication is logged only if a member reads wrapped keys: each
-record is signed by its origin, and the origin's log has the command that caused it.
+Every command is written to the audit log before its response is sent. Replication requests are logged only if a peer
+reads wrapped keys. Other replication needs no entry: each record is signed by the node that created it, and that node
+has logged the original command.
 """
 
 from collections.abc import Sequence
@@ -359,7 +360,7 @@ def _wrapped_keys_in(response: HsmMessage | HsmRefusal | None) -> int:
 
 
 def _must_be_durable(client: ClientSession, request: HsmRequest) -> bool:
-    """Whether an update may report success only once it is durable, normally on disk in two AZs."""
+    """Whether this request's update must be replicated, normally to two AZs, before the client is told of success."""
     if client.role is HsmRole.OFFICER:  # It relays the update to more members, and applies the rule then.
         return False
     if isinstance(request, ShareKey):  # A share that is in effect must not look as if it had failed.

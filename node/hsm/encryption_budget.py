@@ -50,9 +50,10 @@ class EncryptionBudget:
         return True
 
     async def set_aside(self, fact: Fact) -> None:
-        """Reserves a block of this node's remaining AES-GCM encryptions for a key, by deducting it on disk.
+        """Reserves a block of this node's quota of AES-GCM encryptions for a key, by deducting the block on disk.
 
-        If few remain, it first asks the other members for some of theirs. Raises `HsmRefusal` if none are left.
+        If the quota is low, the node first asks its peers for part of their quotas. Raises `HsmRefusal` if no quota is
+        left.
         """
         material = material_name(fact)
         async with self._turn:

@@ -99,7 +99,7 @@ class RecordRefused(Exception):
 
 
 class RecordSigner:
-    """Signs records on behalf of one origin: a member or the officer."""
+    """Signs replicated records on behalf of one author (origin): an HSM node or the cluster's administrator."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:
         """Creates a signer for `origin`, whose `private_key` is an EC P-256 key in PKCS #8 (DER)."""
@@ -198,7 +198,10 @@ def is_suspension(record: Fact) -> bool:
 
 
 def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:
-    """Whether a record is new to the store that `lookup` reads: it isn't stored, superseded or deleted there."""
+    """Whether a replicated record is new to the store that `lookup` reads.
+
+    The result is false if the store has the same record, a newer version, or a tombstone for the record.
+    """
     return not is_deleted(fact, lookup) and supersedes(fact, lookup(fact.kind, fact.name))
 
 
@@ -209,7 +212,10 @@ def is_deleted(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> 
 
 
 def merge(known: dict[RecordId, Fact], facts: Iterable[Fact]) -> None:
-    """Adds each of `facts` to `known`, unless `known` has a version of that record that it doesn't supersede."""
+    """Merges the replicated records `facts` into the dictionary `known`.
+
+    If two records have the same kind and name, the newer version is kept, as decided by `supersedes`.
+    """
     for fact in facts:
         if supersedes(fact, known.get((fact.kind, fact.name))):
             known[fact.kind, fact.name] = fact
@@ -252,9 +258,10 @@ def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
 
 
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
-    """Returns the name under which the HSM node `keeper` signs a key's record again, after the key's creator has left.
+    """Returns a new name for a key's replicated record, so that the HSM node `keeper` can take the record over.
 
-    The record needs a new name because the name of a key's record includes the node that signed it.
+    This is needed when the node that created the key has left the cluster, and `keeper` signs the record instead. The
+    name must change because a key record's name includes the signing node.
     """
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
     return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))

@@ -1,9 +1,10 @@
 """Gives custom key stores' keys new material after `hsm rotate`, because earlier backups reveal the old material.
 
-New material is generated just before a backup. At first it is *held*, which means that it isn't used to encrypt. A
-replicated record *releases* it, permanently, once two conditions hold. A backup must contain it, or losing the cluster
-would lose data under a key that seemed backed up. And every member must have it, or a member would reject valid
-ciphertexts.
+New material is generated just before a backup, and at first isn't used to encrypt (it is *held*). The material is
+permanently cleared for encryption (*released*) by a replicated record, once two conditions are met.
+
+First, the material must be in a backup. Otherwise losing the cluster would lose data under a key that seemed backed up.
+Second, every HSM node must have the material. Otherwise a node would reject valid ciphertexts.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -47,7 +48,10 @@ def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fac
 
 
 class FreshMaterial:
-    """Generates new material for custom key stores' keys after a rotation, and lets it encrypt once that is safe."""
+    """Replaces the material of custom key stores' keys after the cluster's key-wrapping keys have been rotated.
+
+    New material is used to encrypt only once it is in a backup and on all HSM nodes.
+    """
 
     def __init__(self, state: ReplicatedState, others: PeerConnections, *, token: Token, clock: Clock) -> None:
         self._state = state
@@ -69,9 +73,10 @@ class FreshMaterial:
         return self._exposed
 
     async def generate(self, *, seconds_max: float) -> None:
-        """Generates new material for the keys whose material all predates the last rotation of the masking keys.
+        """Generates new material for each key that has had none since the cluster's key-wrapping keys were rotated.
 
-        It stops after `seconds_max`, or when the token or the disk is full. The material encrypts only after `release`.
+        Stops after `seconds_max`, or when the token or the disk is full. The new material isn't used to encrypt until
+        `release` has cleared it.
         """
         state, until = self._state, trio.current_time() + seconds_max
         # An older member would encrypt with held material.

@@ -84,7 +84,8 @@ class TenantKeys:
     async def _spread(self, key: bytes) -> tuple[str, ...]:
         """Replicates a key to all members, and returns the AZs that are known to have it on disk.
 
-        If the key has several versions of its material, all are sent, and the result is for the most widely stored one.
+        A key can have several versions of its material. All versions are sent, and the result lists the AZs of the most
+        widely stored version.
         """
         found: tuple[str, ...] = ()
         for material, fact in list(self._sharing.keys.get(key, {}).items()):
@@ -168,11 +169,14 @@ class TenantKeys:
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
         """Returns the versions of a key's material that may be used to encrypt.
 
-        Each version is wrapped under one of the cluster's masking keys, which are rotated. For an ordinary key, the
-        result has the versions whose masking key is the newest among that key's versions. Older versions only decrypt,
-        because a backup from before the rotation reveals them. The internal key that encrypts KMIP objects protects
-        newly created keys, so it may use only versions under the cluster's current masking key. Raises `HsmRefusal` if
-        no version qualifies.
+        Each version is wrapped under a cluster-wide masking key, and masking keys are rotated. A backup from before a
+        rotation reveals the versions that existed then. So if a key has versions from after a rotation, its earlier
+        versions only decrypt.
+
+        The rule is stricter for the internal key that encrypts KMIP objects, because that key protects newly created
+        keys. Only versions wrapped under the current masking key qualify.
+
+        Raises `HsmRefusal` if no version qualifies.
         """
         if key == KMIP_KEY:
             self._sharing.check_may_create_keys()

@@ -117,9 +117,10 @@ class MembershipCommands:
         return ""
 
     async def public_trouble(self) -> str:
-        """Returns the reason why this member isn't fully working, or "", in a form that anybody may see.
+        """Returns the reason why this HSM node isn't fully working, or "". The message is safe to show to anybody.
 
-        Failures of the token and the log get fixed messages, because their own may name paths.
+        Errors from the token or the audit log are replaced by fixed messages, because the originals may contain file
+        paths.
         """
         if trouble := self.trouble():
             return trouble
@@ -234,9 +235,9 @@ class MembershipCommands:
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
         """Exports the cluster's masking (key-wrapping) key, encrypted for the joining member `node`.
 
-        Raises `HsmRefusal` if this member hasn't synchronised with a peer since startup. Without that check, it could
-        synchronise with the new member alone, and then serve without the older members' records. The check is skipped
-        if `node` is its only peer, as after an interrupted join.
+        Raises `HsmRefusal` if this member hasn't synchronised with a peer since startup. A restarted member begins to
+        serve after synchronising with one peer. If that peer were the empty new node, the member would serve stale
+        data. The check is skipped if `node` is the only peer, as after an interrupted join.
         """
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
@@ -252,10 +253,10 @@ class MembershipCommands:
         return Facts((), *self._page(request.after, _is_access_record))
 
     async def take_relayed(self, request: RelayAccessRecords) -> Taken:
-        """Stores the records of users and revocations that the officer has brought from another member.
+        """Stores records of users and revocations that the administrator's client has copied from another HSM node.
 
-        They must be signed by a current member: whoever has a removed member's disk could forge any record with its
-        key.
+        Only records signed by a current cluster member are accepted. Anybody with a removed node's disk could use that
+        node's signing key to forge records.
         """
         members = self._sharing.azs()
         allowed = [fact for fact in request.facts if _is_access_record(fact) and fact.origin in members]
@@ -268,8 +269,8 @@ class MembershipCommands:
     async def introduce(self, public_key: bytes, record: Fact) -> Done:
         """Stores the officer-signed membership record that a connecting member presents about itself.
 
-        Without this, a member that was down during a join would never accept the new member if all other members were
-        lost.
+        This lets a new member prove its membership to a node that was down during the join. That node would normally
+        hear of the join from its other peers, but those peers may all be lost.
         """
         if record.kind is not FactKind.MEMBER or content_of(record, MemberFact).identity_key != public_key:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "this is not the caller's own record")

@@ -1,7 +1,7 @@
 """The rate limit for key operations on an HSM node.
 
-An attacker who controls a KMS node can use a store's keys while it is connected. This limits how much they can decrypt
-before they are noticed. Unused allowance accumulates for up to `BURST_S` seconds.
+An attacker who controls a KMS node can use the keys of any connected custom key store. The rate limit bounds how much
+the attacker can decrypt before being noticed. Unused allowance accumulates for up to `BURST_S` seconds.
 """
 
 from typing import Final

@@ -83,7 +83,8 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
 class ProposedRotation(Struct, frozen=True, array_like=True):
     """A CA rotation that the officer has prepared, with the new CA's private key, and whose outcome is unknown.
 
-    It is saved before it is sent, so that the key isn't lost if a member accepts it and the command is interrupted.
+    The proposal is saved to disk before it is sent to the cluster. Otherwise an interrupted command could lose the
+    private key of a CA that the cluster has already accepted.
     """
 
     record: Fact
@@ -140,7 +141,7 @@ class Tenant:
 
     @property
     def ca(self) -> bytes:
-        """The CA's certificate (DER), which is all that other parties need."""
+        """The CA's public certificate (DER), without the private key."""
         return self.authority.certificate
 
     @property
@@ -246,7 +247,8 @@ def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
 def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
     """Copies `officer.sealed`, the file with the CAs' encrypted private keys, and returns the copy's path.
 
-    A restore calls this before it discards the new CA of an interrupted rotation from that file.
+    The file may hold a proposed CA from an interrupted CA rotation. Restoring a backup discards that CA, so the restore
+    saves this copy first.
     """
     path = folder / f"{OFFICER_NAME}.before-restore"
     disk.replace(path, disk.read(folder / OFFICER_NAME) or b"")

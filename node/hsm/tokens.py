@@ -30,9 +30,11 @@ async def prepare_token(
 ) -> HsmSecrets:
     """Initialises a new node's PKCS #11 token, or adopts one that the tenant has initialised. Idempotent.
 
-    Tokens lock or erase themselves after a few wrong PINs, so the node tries its derived PINs only on a token that it
-    initialised itself. To remember which, it adds the token's label to the secrets and calls `save` before
-    initialising. Returns the updated secrets. Raises `TokenFailed`.
+    If `pins` is None, the node derives the PINs from its own secret. Derived PINs must never be tried on somebody
+    else's token, because tokens lock or erase themselves after a few wrong PINs. So before initialising a token, the
+    node marks the token as its own: it adds the token's label to `secrets` and calls `save`.
+
+    Returns the updated secrets. Raises `TokenFailed`.
     """
     settings = _module(config.token)
     if pins is not None:
@@ -59,9 +61,10 @@ async def prepare_token(
 
 
 async def explained(error: TokenError, config: HsmConfig, secrets: HsmSecrets | None) -> TokenError:
-    """Probes a new member's PKCS #11 module after an error, and returns the error with the missing features added.
+    """Returns `error`, extended by a list of the required features that the node's PKCS #11 module lacks.
 
-    Without `secrets`, the probe only reads the module's list of mechanisms.
+    The module is probed to find those features. Without `secrets`, the probe only reads the module's list of
+    mechanisms.
     """
     settings = _module(config.token)
     if settings is None or "PIN" in str(error) or "C_Login" in str(error):  # Another login could lock the token.
@@ -94,7 +97,7 @@ async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> 
 
 
 def open_token(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> Token:
-    """Returns this node's token, which its `run` method opens.
+    """Creates the object for this HSM node's token (key storage). The caller must then start the token's `run` method.
 
     Raises `TokenFailed` if the configuration specifies a different token from the one that the node was created with.
     """

@@ -1,11 +1,12 @@
 """The users of an HSM cluster: passwords, logins and lockouts.
 
-Five different wrong passwords in a row on one member lock the user on all members. Open sessions continue, so an
-attacker who guesses passwords can't stop a region. Only the officer can unlock a user, by setting a new password, which
-revokes the user's sessions.
+Five different wrong passwords in a row on one HSM node lock the user on all nodes. Open sessions continue, so an
+attacker can't disconnect a KMS region by guessing passwords. Only the administrator can unlock a user, by setting a new
+password, which revokes the user's sessions.
 
-Every write names the version of the record that it was derived from, and its own version is computed from that one. A
-lockout adds the least, so it never supersedes another update of the same version.
+Each update raises the version number of the user record that it was based on, and the highest version wins a conflict.
+A lockout raises the number by the smallest step, so a lockout never overrides a concurrent update of the same record
+version.
 
 Except for crypto users (`applications/crypto_users.py`), a user can be logged in from only one client at a time. A
 client is a key that the tenant's CA has certified; all nodes of a region present the same one.
@@ -60,7 +61,7 @@ CONFLICT_TEXT: Final = (
 class UserSnapshot(Generic[U]):
     """An HSM user's record as it was read at one moment.
 
-    An update passes the snapshot that it is based on, and fails if the stored record has changed since.
+    Updates use the snapshot for compare-and-swap: an update fails if the stored record no longer matches the snapshot.
     """
 
     name: str
@@ -143,8 +144,9 @@ class PasswordLogins(ABC, Generic[U]):
     async def _authenticate(self, request: LogIn) -> U:
         """Verifies a password, and returns the user. The caller must hold the user's login lock. Raises `HsmRefusal`.
 
-        It is shielded from cancellation, so that a client can't recognise a wrong guess by its delay and disconnect
-        before it is counted. If another member updates the user during the hashing, the password is verified again.
+        Verification is shielded from cancellation. Otherwise a client could recognise a wrong guess by the delay, and
+        disconnect before the guess counts towards a lockout. If another HSM node updates the user during the hashing,
+        the password is verified again.
         """
         with trio.CancelScope(shield=True):
             while True:
@@ -214,15 +216,16 @@ class PasswordLogins(ABC, Generic[U]):
     async def _authorise_change(self, client: ClientSession) -> None:
         """Raises `HsmRefusal` unless the client may change its user's current password.
 
-        The result is valid only for the password that is stored when this returns, so read the user's record without
-        awaiting anything in between.
+        The caller must read the user's record immediately afterwards, with no `await` in between. Otherwise the
+        password could be replaced after this check.
         """
         self.check(client)
 
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
-        """Deletes a user. Repeating that writes the deletion again, in case it wasn't durable. Raises `HsmRefusal`.
+        """Deletes a user. Raises `HsmRefusal`.
 
-        `check` runs immediately before the write, and may refuse it.
+        If the user is already deleted, the deletion is written again, because the first attempt may have reached too
+        few HSM nodes. The callback `check` runs immediately before the write, and can raise to prevent the deletion.
         """
         if self.find(name) is None:
             self._refuse_other_kind(name)
@@ -244,10 +247,10 @@ class PasswordLogins(ABC, Generic[U]):
         return self._clock.wall() // SECOND
 
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
-        """Returns the user's next password version (epoch), which revokes its sessions.
+        """Returns the next password version (epoch) for a user. Storing a new epoch revokes the user's sessions.
 
-        The value is based on the clock. With a plain counter, a member that missed one password reset would use the
-        same number for the next, and sessions opened between the two would survive.
+        The epoch is based on the clock. With a plain counter, an HSM node that missed one password reset would reuse
+        that reset's epoch for a second reset. Sessions opened between the two resets would then survive.
         """
         return max(base.epoch + 1, self._clock.wall())
 
@@ -326,8 +329,8 @@ class Users(PasswordLogins[UserFact]):
     async def _take_over(self, client: ClientSession, name: str, epoch: int) -> None:
         """Logs the client in, unless another client is logged in as this user on any member.
 
-        It claims the user before it asks the other members, so at most one of two concurrent logins on different
-        members succeeds.
+        The login is registered locally before the other members are asked. So two concurrent logins on different
+        members can't both succeed.
         """
         before = client.role, client.user, client.epoch
         client.role, client.user, client.epoch = None, name, epoch
@@ -340,7 +343,7 @@ class Users(PasswordLogins[UserFact]):
         client.role = HsmRole.USER
 
     def sessions(self) -> list[ClientSession]:
-        """Returns the clients that are logged in as a user, unless the officer has revoked their sessions."""
+        """Returns the clients that are logged in as a user. Revoked sessions are left out."""
         logged_in = ((client, self.find(client.user)) for client in self.clients if client.role is HsmRole.USER)
         return [client for client, user in logged_in if user is not None and user.epoch == client.epoch]
 

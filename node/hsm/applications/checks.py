@@ -50,15 +50,15 @@ def check_usage(key_type: KeyType, usage: int) -> None:
 def check_mechanisms(key_type: KeyType, listed: Sequence[int]) -> None:
     """Raises `HsmRefusal` if a key's CKA_ALLOWED_MECHANISMS (`listed`) has no mechanism that works with `key_type`.
 
-    An empty list is accepted. So is a list with only one usable mechanism, because applications also list mechanisms
-    that these HSMs don't offer, such as key wrapping.
+    An empty list is accepted. Otherwise one working mechanism is enough. The other entries are tolerated because
+    applications often list mechanisms that these HSMs don't offer, such as key wrapping.
     """
     if listed and not set(listed) & set(possible_mechanisms(key_type)):
         raise HsmRefusal(HsmCode.INVALID, f"none of the allowed mechanisms works with a key of type {key_type}")
 
 
 def key_type_of(public_key: object) -> KeyType | None:
-    """Returns the type of a public key of `cryptography`, or None if application keys can't have it."""
+    """Returns the `KeyType` of a public key object from the `cryptography` library, or None if it is unsupported."""
     if isinstance(public_key, rsa.RSAPublicKey):
         return next((each for each in KeyType if each.is_rsa and each.bits == public_key.key_size), None)
     if isinstance(public_key, ec.EllipticCurvePublicKey):

@@ -1,13 +1,14 @@
 """Crypto users, and the connections of their applications.
 
 Passwords and lockouts work as for `kmsuser` (`users.py`), but any number of clients may be logged in as one crypto
-user. A client's certificate names the user, so one application can't guess another user's password or lock it out.
+user. Each client certificate names one user. So an application can't try passwords for another user, or trigger another
+user's lockout.
 
-A certificate works only if the cluster has recorded it. The tenant's CA signs offline, so its signature alone would
-bypass the quorum, and the officer could neither list nor revoke the certificate.
+A certificate works only if the cluster has recorded it. The tenant's CA signs offline. If the CA's signature were
+enough, a certificate could bypass M-of-N approval, and the administrator could neither list nor revoke it.
 
-Only a client that has proved the current password can change it. A member first fetches every acknowledged change, so
-that a session at a member that lags can't bring a replaced password back.
+To change a password, a client must have proved that it knows the current one. The HSM node first fetches all
+acknowledged updates from its peers. Otherwise a session on a lagging node could restore a replaced password.
 """
 
 from collections import Counter
@@ -64,7 +65,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
     ) -> None:
         """Sets up the management of crypto users on this member.
 
-        `connections_max` is the listener's limit, of which a quarter stays free for regions and members.
+        `connections_max` is the node's total connection limit. Applications may use three quarters of that limit. The
+        rest is reserved for KMS regions and other HSM nodes.
         """
         super().__init__(sharing, others, entropy=entropy, helpers=helpers, clock=clock)
         self.connections: Counter[str] = Counter()

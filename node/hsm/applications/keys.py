@@ -1,7 +1,10 @@
 """The operations on application keys and certificates, with their ownership checks and per-account limits.
 
-An object that an account may not see doesn't exist for it. The caller authenticates the account and writes the log.
-An account's deletions, revocations and updates raise `TOO_FEW_COPIES` here until they are durable, for every interface.
+An account is a crypto user, or a KMIP client or group. If an account may not see an object, the object is reported as
+nonexistent. The calling code authenticates the account and writes the audit log.
+
+An account's deletion, revocation or update raises `TOO_FEW_COPIES` if too few HSM nodes have stored it. That check is
+in this module so that it applies to every client protocol.
 """
 
 import hashlib
@@ -109,7 +112,7 @@ It keeps a revocation above concurrent updates that add 1: the share's confirmat
 
 @dataclass(slots=True)
 class _Queues:
-    """The queues in which one account's operations wait on this member."""
+    """The queues in which one HSM user's key operations wait for their turn on this HSM node."""
 
     creations: trio.Lock = field(default_factory=trio.Lock)
     updates: trio.Lock = field(default_factory=trio.Lock)
@@ -175,7 +178,7 @@ class ApplicationKeys:
         return [self._describe(account, name) for name in islice(filter(is_listed, names), limit)]
 
     def was_shared(self, account: Account, name: bytes) -> bool:
-        """Whether a key is shared with the account, or was until a revocation."""
+        """Whether the key `name` has ever been shared with this account, even if that access was later revoked."""
         return name in self._objects.shared[account.name]
 
     def count(self, account: Account) -> int:
@@ -300,9 +303,9 @@ class ApplicationKeys:
     ) -> ObjectInfo:
         """Creates a key or other object: stores it in two AZs, and then makes it visible to clients.
 
-        If either step fails, the object is deleted again. The exception is an object with CKA_DESTROYABLE false whose
-        owner still exists. That object is kept, because the client's retry may have finished creating it at another
-        member.
+        If either step fails, the object is normally deleted again. But an object with CKA_DESTROYABLE false is kept,
+        because the client may have retried and finished creating that object at another HSM node. This exception
+        doesn't apply if the object's owner has been deleted.
         """
         await self._masking.require()
         label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
@@ -325,10 +328,10 @@ class ApplicationKeys:
                 raise
 
     async def _end_attempts(self, account: Account, creation: Creation, attributes: Attributes) -> bytes | None:
-        """Deletes the objects left by a client's earlier attempts at this request, which got no response.
+        """Cleans up before a client's retry of an object creation, by deleting the objects from its earlier attempts.
 
-        Objects with CKA_DESTROYABLE false aren't deleted. If one of those matches `attributes`, its name is returned,
-        so that the caller finishes creating it instead of a duplicate. Otherwise returns None.
+        An object with CKA_DESTROYABLE false can't be deleted. If such a leftover object matches `attributes`, its name
+        is returned, and the caller reuses that object to avoid a duplicate. Otherwise returns None.
         """
         stored, kept, deleted = self._objects.by_name, list[bytes](), list[bytes]()
         for attempt in creation.abandoned:
@@ -378,7 +381,8 @@ class ApplicationKeys:
     def _require_not_deleted(self, account: Account) -> None:
         """Raises `HsmRefusal` if the account's crypto user has been deleted.
 
-        That deletion covered only the objects that were stored by then, so no further one may be stored.
+        Call this before storing a new object. Deleting a user removes only the objects that exist at that time, so an
+        object stored later would be left without an owner.
         """
         is_crypto_user = self._sharing.store.get(FactKind.CRYPTO_USER, account.name.encode()) is not None
         if is_crypto_user and self._sharing.crypto_account(account.name) != account:
@@ -396,8 +400,8 @@ class ApplicationKeys:
     def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
         """Signs a new version of a replicated record, with a version number that is based on the current time.
 
-        Members older than version 4 of the HSM link protocol use only that number to decide which came last: the
-        granting of some access, or its revocation.
+        The time matters to HSM nodes on older releases (link protocol below version 4). If a grant of access conflicts
+        with a revocation, those nodes simply keep the record with the higher version number.
         """
         known = self._sharing.store.get(kind, name)
         steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
@@ -419,8 +423,8 @@ class ApplicationKeys:
     async def set_attributes(self, account: Account, name: bytes, attributes: Attributes) -> Spread:
         """Replaces the attributes of an object that the account owns.
 
-        An update that adds a restriction, such as CKA_DESTROYABLE false, succeeds only once all members have stored it,
-        because a member that lacks it wouldn't enforce it.
+        An update can add a restriction, such as CKA_DESTROYABLE false. Such an update succeeds only once every HSM node
+        has stored it, because each node enforces restrictions from its own copy of the attributes.
         """
         async with self._queues[account].updates:
             self._find(account, name, must_own=True)
@@ -454,9 +458,9 @@ class ApplicationKeys:
 
         Raises `HsmRefusal` if a member is unreachable, or a concurrent update has replaced the restriction.
 
-        A member that has the proposal rejects updates without the restriction, but may still be writing one that it
-        accepted earlier. So the attributes are sent a second time, which queues behind any such write. Polling the
-        members after that finds every conflicting update.
+        There are three steps. First `proposal` is sent to all members, which then reject new updates that lack the
+        restriction. Next the attributes are sent again. This second write queues behind any conflicting write that a
+        member had already accepted. Finally all members are polled, which reveals any conflicting write.
         """
         name = proposal.name
         _require_everywhere((await self._others.spread(proposal)).missing)
@@ -475,9 +479,9 @@ class ApplicationKeys:
         return spread
 
     def _viewers(self, names: Iterable[bytes]) -> set[Account]:
-        """Returns the crypto users who can see these objects: the owners, and the users they have shared them with.
+        """Returns the crypto users who can see these objects, either as owners or through sharing.
 
-        A certificate counts as shared with every user that its key is shared with.
+        Sharing a key with a user also lets that user see the key's certificates.
         """
         by_name, viewers = self._objects.by_name, set[Account]()
         affected = [by_name[name] for name in names if name in by_name]
@@ -492,10 +496,11 @@ class ApplicationKeys:
         return viewers
 
     async def _record_names(self, recipients: Iterable[Account]) -> None:
-        """Stores the labels and ids under which these users now see the keys that are shared with them.
+        """Saves the PKCS #11 labels and ids that each user in `recipients` currently sees on other users' shared keys.
 
-        Call it before deleting or relabelling an object. Otherwise a shared key could take over the freed label or id,
-        and a program that searches for it would get another user's key.
+        A shared key is shown with a substitute label or id if the real value clashes with another object. Call this
+        before deleting or relabelling an object, to make the substitutes permanent. Otherwise a shared key could take
+        over the freed label or id, and a program searching for that value would get another user's key.
         """
         for recipient in sorted(recipients):
             await trio.lowlevel.checkpoint()
@@ -541,8 +546,9 @@ class ApplicationKeys:
     async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
         """Shares a key with the crypto user `other`, and then finalises the PKCS #11 label and id that `other` sees.
 
-        If too few members are reachable to finalise them, they stay provisional: another shared key with the same label
-        or id takes precedence. No error is raised in that case, because `other` can already use the key.
+        Finalising checks that no concurrently shared key has the same label or id. If too few HSM nodes are reachable
+        for that check, the label and id stay provisional, and another shared key may take them over. That raises no
+        error, because `other` can already use the key.
         """
         if not self._objects.by_name[name].is_shared_with(other):
             await self._others.require_current("the key wasn't shared")
@@ -570,8 +576,8 @@ class ApplicationKeys:
     async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
         """Stores and returns the record that gives the crypto user `other` access to a key.
 
-        If that user has access already, the existing record is returned and nothing is written. Writing a new version
-        could override a concurrent revocation, and show the user the key again under its old label and id.
+        If `other` already has access, the existing record is returned and nothing is written. A rewritten record could
+        override a concurrent revocation, and the key would then reappear for `other` under its old label and id.
         """
         has_names, record_name = await self._may_record_names(), name + other.name.encode()
         key = self.visible(account, name)
@@ -591,11 +597,13 @@ class ApplicationKeys:
         return record
 
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
-        """Deletes an object on behalf of its owner `account`, or of the cluster's administrator (the officer) if None.
+        """Deletes a key or other object on behalf of its owner, `account`.
 
-        With `force`, the officer can delete an object that has CKA_DESTROYABLE false. An owner gets `HsmRefusal` if too
-        few members have stored the deletion for it to be durable. The officer gets no such error, because the officer's
-        client forwards the deletion to further members and then checks durability itself.
+        If `account` is None, the caller is the cluster's administrator (the officer). With `force`, the officer can
+        delete an object that has CKA_DESTROYABLE false.
+
+        An owner gets `HsmRefusal` if too few HSM nodes have stored the deletion. The officer doesn't get that error,
+        because the officer's client forwards the deletion to further nodes and counts the copies itself.
         """
         if account is None or name in self._objects.owned[account]:
             await self._record_names(self._viewers([name]))
@@ -613,14 +621,15 @@ class ApplicationKeys:
         return spread if account is None else self._durable(spread)
 
     def check_destroyable(self, account: Account) -> None:
-        """Raises `HsmRefusal` if the account owns an object that only a forced deletion removes."""
+        """Raises `HsmRefusal` if the account owns an object that is protected by CKA_DESTROYABLE false."""
         for name in sorted(self._objects.owned[account]):
             check_deletion(name, self._objects.by_name[name].attributes)
 
     async def delete_owned(self, account: Account, *, force: bool) -> Spread:
         """Deletes all objects that the account owns.
 
-        Without `force`, it leaves an object that has become undestroyable since `check_destroyable`.
+        Objects with CKA_DESTROYABLE false are deleted only with `force`, and are otherwise skipped. An object can gain
+        that protection even after the caller has run `check_destroyable`.
         """
         await self._record_names(self._viewers(self._objects.owned[account]) - {account})
         owned = ((name, self._objects.by_name[name].attributes) for name in sorted(self._objects.owned[account]))

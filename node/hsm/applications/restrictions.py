@@ -17,7 +17,7 @@ STAGES: Final = 4
 class Stage(IntEnum):
     """The replication progress of an update that restricts an object, for example by CKA_MODIFIABLE false.
 
-    The stage is encoded in the version number of the object's attributes, which are written again for each stage.
+    The object's attributes are written once per stage. Each write encodes its stage in its version number.
     """
 
     PROPOSED = 0
@@ -28,9 +28,10 @@ class Stage(IntEnum):
 
 
 def is_confirmed(version: int) -> bool:
-    """Whether the version number of an object's attributes shows that their PKCS #11 restrictions are final.
+    """Whether an update that restricts an object, for example by CKA_MODIFIABLE false, has been fully replicated.
 
-    If so, every member that has the object enforces them, and no concurrent update can undo them.
+    `version` is the version number of the object's attributes, and encodes the replication progress. If the result is
+    true, every HSM node with the object enforces the restriction, and no concurrent update can undo it.
     """
     return version < RESTRICTION_STEP or version % STAGES == Stage.CONFIRMED
 
@@ -38,10 +39,11 @@ def is_confirmed(version: int) -> bool:
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
     """Returns the version number for an update of an object's attributes.
 
-    Among concurrent updates, the highest number wins. The number is based on the time `now_ms`. Its lowest bits hold
-    `stage`, which says how far the update has been replicated. Pass `is_stepping` for an update that must win, such as
-    one that sets CKA_DESTROYABLE to false. The number then rises by a large constant, so it beats even later concurrent
-    updates that lack the constant.
+    Among concurrent updates, the highest number wins. The number is based on the time `now_ms`. The number's lowest
+    bits hold `stage`, the update's replication progress.
+
+    `is_stepping` adds a large constant, so that this update beats even later concurrent updates of the ordinary kind.
+    Pass it for an update that must not be lost, such as setting CKA_DESTROYABLE to false.
     """
     steps, time = divmod(version, RESTRICTION_STEP)
     time = max(now_ms, time + STAGES)
@@ -89,10 +91,9 @@ def protections(attributes: Attributes) -> set[tuple[str, int]]:
 
 
 def check_copy(original: ObjectInfo, copy: CopyKey) -> None:
-    """Raises `HsmRefusal` unless the key may be copied, and the copy allows no more than the original.
+    """Raises `HsmRefusal` if a key isn't copyable, or if the copy's attributes are more permissive than the original's.
 
-    CKA_COPYABLE must be explicitly true. If it is absent it counts as false, because release 0.3.0 reported false for
-    its keys without storing the attribute.
+    A missing CKA_COPYABLE counts as false. Release 0.3.0 didn't store that attribute, and always reported it as false.
     """
     if original.key_type is None:
         raise HsmRefusal(HsmCode.INVALID, "this object is not a private or secret key")

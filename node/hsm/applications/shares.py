@@ -1,7 +1,8 @@
-"""The labels and ids under which a user sees the keys that are shared with it.
+"""Chooses the PKCS #11 labels and ids that a user (the recipient) sees on keys that other users have shared.
 
-Programs select a key by label or id, or take the first that they find. Anybody can share a key, so a share must not
-affect either choice:
+Programs select a key by label or id, or take the first key that they find. Any user can share a key, so sharing must
+not change which key the recipient's programs select. In these rules, a *share* is one key shared with one recipient,
+and the share's *names* are its labels and id:
 
 - A share's names are fixed when it is created, to those that are free then. The key's name replaces a label or id that
   one of the recipient's objects or another share has.
@@ -13,8 +14,8 @@ affect either choice:
 - A certificate gets its key's id, and its key's label unless the share has recorded one for that very certificate.
 - Shared objects are listed after the recipient's own, in the order in which they became visible.
 
-A share from release 0.3.0 has no recorded names. It counts from the last change to the object's attributes, so that
-relabelling gains no precedence.
+Shares created by release 0.3.0 have no recorded names. Such a share is ranked by the time of the last change to the
+object's attributes, so the owner can't gain precedence by relabelling an old key.
 """
 
 from collections import defaultdict
@@ -49,10 +50,9 @@ class SharedObject(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """A key or certificate that is shared with a crypto user, with the PKCS #11 label and id proposed for it.
+    """A key or certificate that is shared with a crypto user, with the PKCS #11 label and id that the user should see.
 
-    If two shared objects ask for the same label or id, the one that was shared earlier gets it. Offers sort in that
-    order.
+    Instances sort by the time of sharing. If two shared objects have the same label or id, the earlier object keeps it.
     """
 
     since: int
@@ -108,10 +108,11 @@ def shared_view(objects: ApplicationObjects, recipient: Account, *, without: byt
 
 
 def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes, *, now: int) -> SharedNames:
-    """Chooses the PKCS #11 labels and id under which `recipient` will see a key that is being shared with it.
+    """Chooses the PKCS #11 labels and id that the user `recipient` will see on the newly shared key `name`.
 
-    They are the key's own, except for any that the recipient already sees on another object. They are provisional until
-    `confirmed_names` has checked them against keys that were shared concurrently.
+    The key's real labels and id are used where possible. A value is replaced if `recipient` already sees that value on
+    another object. The choice is provisional until `confirmed_names` has checked for clashes with concurrently shared
+    keys.
     """
     content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
     assert content is not None
@@ -126,10 +127,10 @@ def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes
 
 
 def provisional_names(objects: ApplicationObjects, recipient: Account, name: bytes) -> SharedNames | None:
-    """Returns the PKCS #11 labels and id under which `recipient` sees the shared key `name`, if they aren't final yet.
+    """Returns the provisional PKCS #11 labels and id that the user `recipient` sees on the shared key `name`.
 
-    They become final once they have been checked against keys that were shared concurrently. Returns None after that,
-    or if the key isn't shared with `recipient`.
+    These values are provisional until they have been checked for clashes with concurrently shared keys. Returns None if
+    that check is done, or if the key isn't shared with `recipient`.
     """
     stored = objects.by_name.get(name)
     names = stored.shares[recipient.name].names if stored and stored.is_shared_with(recipient) else None
@@ -139,10 +140,11 @@ def provisional_names(objects: ApplicationObjects, recipient: Account, name: byt
 def confirmed_names(
     objects: ApplicationObjects, recipient: Account, name: bytes, provisional: SharedNames, *, now: int
 ) -> SharedNames:
-    """Returns the final PKCS #11 labels and id under which `recipient` sees a key that was just shared with it.
+    """Returns the final PKCS #11 labels and id that the user `recipient` will see on the newly shared key `name`.
 
-    `provisional` has the values that were chosen when the key was shared. The key keeps each value that no other object
-    has taken since. If it later conflicts with another shared key, the key whose values became final first wins.
+    `provisional` has the labels and id that were chosen at the time of sharing. Each value is kept if no other object
+    has taken it since. If two shared keys later turn out to have the same value, the key that was finalised first keeps
+    the value.
     """
     times = (shared.since for shared in shared_view(objects, recipient).values() if shared.since < PROVISIONAL)
     since = max([now, *(time + 1 for time in times)])  # Another member's clock may be ahead.
@@ -177,10 +179,11 @@ def _free_names(
 def names_to_record(
     objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
 ) -> dict[bytes, SharedNames]:
-    """Finds the keys shared with `recipient` whose stored labels or id are outdated, and returns the current ones.
+    """Returns the labels and ids that the user `recipient` sees on shared keys, where they differ from the stored ones.
 
-    A shared key's label or id is replaced when another object that `recipient` sees takes the same value. Store the
-    result before that other object is deleted or relabelled, or the shared key would get its old label or id back.
+    A difference arises when a shared key's label or id clashes with another object, because the key is then shown with
+    a substitute. The caller stores the result to make the substitute permanent. Otherwise deleting or relabelling the
+    other object would give the shared key its old label or id back.
     """
     certificates = defaultdict(list)
     for name, (key, attributes, since) in view.items():
@@ -204,7 +207,7 @@ def has_free_handle(objects: ApplicationObjects, recipient: Account, name: bytes
 
 
 class _Claims:
-    """Tracks the PKCS #11 labels and ids that one user already sees, so that a key shared with it can't reuse them."""
+    """Tracks the PKCS #11 labels and ids that one user already sees, so that shared keys can't duplicate them."""
 
     def __init__(self, objects: ApplicationObjects, recipient: Account) -> None:
         self._own: defaultdict[Selector, list[bytes]] = defaultdict(list)
@@ -217,10 +220,10 @@ class _Claims:
                     self._own[selector].append(stored.content.public)
 
     def is_own(self, selector: Selector, key: ObjectFact) -> bool:
-        """Whether the user that `key` is shared with already owns an object with this label or id (`selector`).
+        """Whether a shared key's label or id (`selector`) clashes with an object that the receiving user owns.
 
-        That user's own certificate for `key` is ignored, because PKCS #11 programs expect a certificate to have the
-        same id as its key.
+        The receiving user's own certificate for `key` is no clash, because PKCS #11 programs expect a certificate and
+        its key to have the same id.
         """
         return not all(key.public and key.public in each for each in self._own.get(selector, ()))
 
@@ -229,19 +232,21 @@ class _Claims:
             self._sharers[selector] = owner_of(offer.content)
 
     def claim(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
-        """Reserves a PKCS #11 label or id for a shared key or its certificate, in the view of the user who receives it.
+        """Reserves a PKCS #11 label or id for a shared key or certificate, among the objects that one user sees.
 
-        Returns False if that user's own objects, or objects shared by a different owner, already use the value.
+        Returns False if the value is taken, either by that user's own object or by an object that a third user has
+        shared.
         """
         selector = _selector(attribute, value)
         return not self.is_own(selector, key) and self._sharers.setdefault(selector, owner_of(key)) == owner_of(key)
 
 
 def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: ObjectFact) -> Attributes:
-    """Returns the attributes of a shared key or certificate, as shown to the crypto user that it is shared with.
+    """Returns the attributes that a crypto user sees on a key or certificate that another user has shared.
 
-    If that user already sees a key's label or id on another object, the key's unique name is shown in its place. A
-    certificate falls back on the label and id of its key, whose attributes are passed as `shown_key`.
+    Labels and ids must not clash with other objects that the receiving user sees. For a key, a clashing label or id is
+    replaced by the key's unique internal name. For a certificate, the fallback is the label and id of the certificate's
+    key, taken from `shown_key`.
     """
     wanted, public_label = offer.attributes, None
     label, id_ = (offer.name.hex(), offer.name) if shown_key is None else (shown_key.label, shown_key.id)
@@ -256,11 +261,13 @@ def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: 
 
 
 def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
-    """Returns the attributes to show to the user that an object is shared with: `stored`, with other labels and id.
+    """Returns a copy of a shared object's attributes (`stored`), with the label and id that the receiving user sees.
 
-    `public_label` is the label for the public half of a key pair. `stored.extra`, which encodes the remaining PKCS #11
-    attributes, can hold labels and ids too. Those are removed, because the client library would show them instead of
-    the new ones. The user always sees a key pair's public half, even if the owner has destroyed that half for itself.
+    `public_label` is the label for the public half of a key pair. The receiving user always sees the public half, even
+    if the owner has destroyed the owner's own public key object.
+
+    Labels and ids are also removed from `stored.extra`, which holds further PKCS #11 attributes. Otherwise the client
+    library would show those old values.
     """
     extra = read_extra(stored)
     public_key = _without_names(extra.public_key or {})
@@ -293,10 +300,9 @@ def _offers(objects: ApplicationObjects, recipient: Account) -> list[_Offer]:
 
 
 def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: list[_Offer]) -> list[_Offer]:
-    """Returns the certificates that the crypto user `recipient` may see because their keys are shared with it.
+    """Returns the certificates that belong to `keys`, which one owner has shared with the crypto user `recipient`.
 
-    `keys` lists the shared keys, which must all have the same owner. It must be sorted oldest first, because a
-    certificate that matches several keys is assigned to the first.
+    `keys` must be sorted oldest first. If a certificate matches several keys, it is assigned to the first match.
     """
     offers, certificates = [], _certificates(objects, owner_of(keys[0].content))
     by_id: dict[bytes, tuple[_Offer, bool]] = {}
@@ -319,7 +325,10 @@ def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: l
 
 
 def _certificates(objects: ApplicationObjects, owner: Account) -> dict[bytes, tuple[ObjectFact, Attributes]]:
-    """Returns a crypto user's certificates by name, except session objects, which only their creating process sees."""
+    """Returns a crypto user's certificates by name.
+
+    PKCS #11 session objects are left out, because each is visible only to the process that created it.
+    """
     found = {}
     for name in sorted(objects.owned[owner]):
         content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
@@ -336,9 +345,9 @@ def _selectors(attributes: Attributes) -> set[Selector]:
 
 
 def _selector(attribute: int, value: bytes) -> Selector:
-    """Normalises a label or id, so that those which a program could confuse are equal.
+    """Normalises a PKCS #11 label or id for comparison, so that easily confused values compare equal.
 
-    A program in C ends a label at its first NUL, and some strip trailing spaces.
+    C programs cut a label off at the first NUL, and some programs strip trailing spaces.
     """
     return attribute, value.partition(b"\0")[0].rstrip(b" ") if attribute == CKA.LABEL else value
 

@@ -1,4 +1,4 @@
-"""The mechanisms that only the officer can turn on, for each crypto user (`UserOption`)."""
+"""Per-user options (`UserOption`) with which the HSM's administrator allows mechanisms that are off by default."""
 
 from collections.abc import Sequence
 
@@ -27,10 +27,10 @@ def has_option(store: RecordStore, account: Account, option: UserOption) -> bool
 def new_key_mechanisms(
     store: RecordStore, owner: Account, key_type: KeyType, usage: int, listed: Sequence[int]
 ) -> tuple[tuple[int, ...], bool]:
-    """Applies the owner's per-user options to a new key.
+    """Determines a new key's mechanisms, using the options that the administrator has enabled for the key's owner.
 
-    Returns the key's list of allowed mechanisms, and whether it may decrypt with RSA PKCS #1 v1.5 padding. Both are
-    fixed at creation, so turning an option on later doesn't extend existing keys.
+    Returns the allowed mechanisms, and whether the key may decrypt with RSA PKCS #1 v1.5 padding. Both are fixed when
+    the key is created, so enabling an option later doesn't affect existing keys.
     """
     if key_type.is_aes and not listed and has_option(store, owner, UserOption.ALL_AES_MODES):
         listed = possible_mechanisms(key_type)

@@ -1,7 +1,8 @@
 """Stores a backup in a bucket or directory after each change (docs/hsm/backups.md, "Automatic backups").
 
-Every member writes its own series, and a restore merges the newest of each (`officer/stored_backups.py`). So no member
-has to be elected, and one that lags or has a wrong clock can't hide the others' keys.
+Every HSM node writes its own series of backups, so no node has to be elected for the job. A restore merges the newest
+backup of each node (`officer/stored_backups.py`). A node that lags or has a wrong clock therefore can't cause other
+nodes' keys to be left out.
 """
 
 import errno
@@ -117,7 +118,10 @@ class AutomaticBackups:
         environment: Environment,
         open_store: OpenStore,
     ) -> None:
-        """Sets up this member's automatic backups. `trouble` returns the reason why the member doesn't serve."""
+        """Sets up this HSM node's automatic backups.
+
+        `trouble` is a callback that returns the reason why the node can't serve requests, or "" if the node is healthy.
+        """
         self.snapshots = snapshots
         self._state = state
         self._others = others
@@ -140,9 +144,9 @@ class AutomaticBackups:
         )
 
     def _current(self) -> _Series:
-        """Returns the progress of automatic backups, which starts again if their settings have changed.
+        """Returns the state of this HSM node's automatic backups, after resetting it if the settings have changed.
 
-        If the backups are failing or overdue, it also marks the keys in them as no longer backed up.
+        As a side effect, if backups are failing or overdue, keys no longer count as covered by an automatic backup.
         """
         if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
             self._series = _Series(record)
@@ -246,14 +250,15 @@ class AutomaticBackups:
     async def _is_shared(self, store: ObjectStore) -> bool:
         """Whether another member, even a removed one, has written to this backup store.
 
-        This detects a network directory that isn't mounted here, which would hold only this member's backups.
+        The check detects a network directory that isn't mounted on this machine. The path would then be a local
+        directory, with only this member's backups in it.
         """
         me = self._state.me
         own = backup_store.member_directory(me.cluster_id, me.node)
         return any(each != own for each in await store.folders(f"{me.cluster_id}/"))
 
     async def _prune(self, store: ObjectStore, keep_days: int) -> str:
-        """Deletes the expired backups of this member and of removed ones. Returns a warning, or ""."""
+        """Deletes the expired backups written by this HSM node or by removed nodes. Returns a warning, or ""."""
         peers = self._state.others()
         try:
             # A second clock must agree, or one that jumps ahead would delete the whole history.

@@ -79,7 +79,10 @@ class BackupHeader(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class BackupFile:
-    """A backup whose signatures are consistent with the CA in its header. The caller must check that CA."""
+    """A parsed backup whose signatures have been verified against the CA certificate in the backup's own header.
+
+    The caller must still check that this CA is the expected one.
+    """
 
     header: BackupHeader
     header_digest: bytes
@@ -100,7 +103,7 @@ class BackupFile:
 
 @dataclass(frozen=True, slots=True)
 class OpenBackup:
-    """A backup that was decrypted with the recovery key's shares. All keys in it are still wrapped."""
+    """A decrypted backup of an HSM cluster. The individual keys in the backup are still wrapped."""
 
     file: BackupFile
     secrets: RecoveredSecrets
@@ -171,7 +174,10 @@ def read_backup(content: bytes) -> BackupFile:
 
 
 def open_backup(backup: BackupFile, key: OpenRecoveryKey, *, entropy: Entropy) -> OpenBackup:
-    """Decrypts a backup with the key from its shares, and verifies every record. Raises `BackupInvalid`."""
+    """Decrypts a backup, and verifies every record in it. Raises `BackupInvalid`.
+
+    `key` is the key that was reconstructed from the custodians' secret shares.
+    """
     header, last = backup.header, len(backup.chunks) - 1
     try:
         secrets = open_recovery_key(

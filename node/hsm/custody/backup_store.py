@@ -2,8 +2,8 @@
 
     CLUSTER/member-NODE/SEQUENCE-TIME.backup
 
-Each member numbers its own backups, so their order depends on no clock. The signed header determines the whole name,
-so an old backup can't pass for a new one.
+Each HSM node numbers its own backups, so their order doesn't depend on a clock. The whole name can be derived from the
+backup's signed header, so renaming an old backup can't make it pass for a new backup.
 """
 
 import re
@@ -86,9 +86,9 @@ async def list_backups(store: ObjectStore, directory: str, *, start: str = "") -
 def expired(backups: Sequence[ListedBackup], *, now_s: float, keep_days: int) -> Iterator[str]:
     """Yields the names of a member's automatic backups that are due for deletion.
 
-    A backup is kept for `keep_days` from the time that the next one was written, so the newest never expires. Backups
-    are also thinned out after one day, to the first and the last of each hour, because a busy member writes thousands a
-    day.
+    A backup expires `keep_days` after its successor was written, so the newest backup never expires. In addition,
+    backups older than one day are thinned out: only the first and last of each hour are kept. A busy member writes
+    thousands of backups a day.
     """
     replaced_s, previous_hour = 0.0, None
     for backup, successor in pairwise(backups):

@@ -1,7 +1,10 @@
 """Tracks which of a member's keys are in a backup.
 
-There are two kinds of evidence: the member's own automatic backup, while the store has it, and the receipt for a file
-that the officer has written. Both list keys, so no clock is involved. Both count only for the current recovery key.
+A key counts as backed up in two cases. Either the key is in this HSM node's automatic backup, and that backup is still
+in the backup store. Or the key is in a manual backup, and the administrator has confirmed saving the file.
+
+In both cases the keys are listed by name, so no timestamps are compared. A backup counts only if it is encrypted to the
+cluster's current recovery key.
 """
 
 import hashlib
@@ -45,7 +48,10 @@ class _Receipt(Struct, frozen=True, array_like=True):
 
 
 class BackupCoverage:
-    """Finds the keys that no backup is known to have. The result is cached, because a region can ask at any rate."""
+    """Finds the keys that aren't known to be in any backup.
+
+    The result is cached, because KMS regions may request it arbitrarily often.
+    """
 
     def __init__(self, state: ReplicatedState) -> None:
         self._state = state
@@ -55,7 +61,10 @@ class BackupCoverage:
         self._uncovered: set[RecordId] = set()
 
     def contents(self) -> BackupContents:
-        """Returns the names of the keys that a backup taken now would contain, and the id of its recovery key."""
+        """Returns the names of the keys that a new backup would contain, and the id of the current recovery key.
+
+        The recovery key is the key to which backups are encrypted.
+        """
         keys = ((each.kind, each.name) for _, each in self._state.store.after(0) if self._is_key(each))
         return BackupContents(stored_recovery_key_id(self._state.store.get), frozenset(keys))
 
@@ -69,13 +78,14 @@ class BackupCoverage:
         return self._uncovered
 
     def keys_without_backup(self) -> int:
-        """Returns the number of keys that no backup is known to have. A key with several materials counts once."""
+        """Counts the keys that aren't known to be in any backup. A key with several material versions counts once."""
         return len({(kind, name[:KEY_NAME_BYTES] if kind is FactKind.KEY else name) for kind, name in self.uncovered()})
 
     def needs_backup(self, record: Fact) -> bool:
         """Whether storing this record should trigger an automatic backup.
 
-        Records of session keys, of objects that are still being created, and about the backups themselves don't.
+        The result is false for session keys, for objects that are still being created, and for the backups' own
+        bookkeeping records.
         """
         if record.kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES):
             stored = self._state.objects.by_name.get(record.name)

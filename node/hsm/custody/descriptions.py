@@ -1,4 +1,7 @@
-"""Describes a request to the officers who approve it. They sign the description, so it states every effect."""
+"""Describes an administrative request for M-of-N approval.
+
+The approving officers sign the description, so the description must state every effect of the request.
+"""
 
 from contextlib import suppress
 from datetime import UTC, datetime

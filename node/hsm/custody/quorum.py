@@ -1,12 +1,12 @@
 """A member's gate for the officer's requests, in a cluster that requires approval by M of N officers.
 
-The client announces a request and gets a challenge. The officers sign it, the client submits their signatures, and the
-member then lets that client send that request once. Challenges exist only in this member's memory, so an approval is
-worthless at another member and after a restart.
+The client announces a request and gets a challenge. The officers sign the challenge, and the client submits their
+signatures. The member then lets that client send that request once. Challenges exist only in this member's memory, so
+an approval is worthless at another member and after a restart.
 
-Every request with the officer's role needs approval unless it is listed in `EXEMPT`. The tenant's CA also signs member
-records and KMIP certificates, which don't arrive with that role: `check_introduction` and `check_certificate` guard
-them.
+Every request from an officer's connection needs approval, except the requests in `EXEMPT`. The holder of the CA's key
+could also sign a membership record or a KMIP certificate, and present it over another kind of connection.
+`check_introduction` and `check_certificate` prevent that bypass.
 """
 
 import hashlib
@@ -169,9 +169,10 @@ class QuorumGate:
         return tuple(quorum for quorum in quorums if quorum.threshold)
 
     def _has_no_effect(self, record: Fact) -> bool:
-        """Whether storing a membership record would change nothing, so that it needs no M-of-N approval.
+        """Whether a membership record would change nothing, and can therefore be accepted without M-of-N approval.
 
-        A record that is merely outdated here doesn't qualify: it is forwarded, and a lagging member may store it.
+        An outdated record still needs approval. This HSM node would forward the record, and a lagging peer might apply
+        it.
         """
         if record == self._state.store.get(record.kind, record.name):
             return True
@@ -183,8 +184,8 @@ class QuorumGate:
 def check_introduction(record: Fact, lookup: Lookup) -> None:
     """Checks the membership record that a connecting node presents about itself, if M-of-N approval is on.
 
-    Raises `HsmRefusal` if the record would add or remove a member, or change its keys: such records need approval, so
-    they must come from a known member. A change of address is allowed.
+    A node may announce a new address this way. Adding or removing a node, or changing a node's keys, raises
+    `HsmRefusal`. Those changes need approval, so their records are accepted only from nodes that are already known.
     """
     known = lookup(FactKind.MEMBER, record.name)
     if not stored_quorum(lookup).threshold or not supersedes(record, known):

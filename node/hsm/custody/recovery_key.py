@@ -1,8 +1,8 @@
-"""An HSM cluster's recovery key: an RSA key pair to which tokens wrap the masking keys.
+"""The recovery key: the RSA key pair that protects an HSM cluster's key-wrapping (masking) keys in backups.
 
-The RSA private key is kept only encrypted, to a key that is derived from the secret in the custodians' shares
-(`identity/recovery_key.py`). The CA's private key is encrypted with it, so that a backup and the shares suffice for a
-restore.
+The RSA private key is stored only in encrypted form. Decrypting it requires a secret that is split into shares, which
+custodians hold (`identity/recovery_key.py`). The CA's private key is stored in the same encrypted form, so a restore
+needs only a backup and enough shares.
 """
 
 import hmac
@@ -40,7 +40,7 @@ LAST_BACKUP: Final = BACKUP_RECORDS + b"last"
 
 @dataclass(frozen=True, slots=True)
 class RecoveredSecrets:
-    """The private keys that the custodians' shares decrypt, and that a restore needs."""
+    """The private keys that a restore needs, after decryption with the custodians' M-of-N secret shares."""
 
     rsa_private_key: rsa.RSAPrivateKey = field(repr=False)
     tenant: Tenant
@@ -67,8 +67,8 @@ def generate_recovery_key(
 ) -> RecoveryKeyFact:
     """Generates the RSA key pair that protects backups, and returns the record to store. It can take a second.
 
-    In the record, the RSA private key and the CA's private key are encrypted to `shared`: the key that `threshold` of
-    the `shares` secret shares reconstruct.
+    The record contains the RSA private key and the CA's private key, both encrypted to the key `shared`. Custodians
+    hold that key as `shares` secret shares, and any `threshold` shares can reconstruct it.
     """
     key = rsa.generate_private_key(RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE.bits)
     public_key = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

@@ -104,10 +104,13 @@ class RotationCommands:
         return Done()
 
     async def _check_removals(self, present: Collection[NodeId]) -> None:
-        """Raises `HsmRefusal` if a CA rotation has reinstated a removed member, which would get the new masking keys.
+        """Raises `HsmRefusal` if a CA rotation has accidentally brought a removed HSM node back into the cluster.
 
-        That happens if the removal came after the rotation's member list was signed. It also raises if one of
-        `present`, the members that took part in the rotation, can't be asked about such removals.
+        A rotation installs a list of nodes that was signed in advance. A node removed after the signing is still on
+        that list, and would receive the cluster's new key-wrapping keys.
+
+        `present` lists the nodes that took part in the rotation. The check also fails if any of those nodes can't be
+        queried.
         """
         state = self._state
         peers = await self._others.ask(ReadRotation(), RotationState)

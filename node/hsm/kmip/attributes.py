@@ -239,7 +239,10 @@ def added(attributes: tuple[Attribute, ...], given: RequestAttribute, state: Sta
 
 
 def modified(attributes: tuple[Attribute, ...], given: RequestAttribute, state: State) -> tuple[Attribute, ...]:
-    """Returns the attributes after Modify Attribute, which may also set a date for the first time."""
+    """Returns an object's attributes after a KMIP Modify Attribute operation.
+
+    That operation can also set a date attribute that had no value before.
+    """
     _check_may_set(given, state, "modified")
     old = find(attributes, given.name, given.index or 0)
     if old is None and RULES.get(given.name, OWN).client is ClientPermission.CHANGES:

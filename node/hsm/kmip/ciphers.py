@@ -1,7 +1,7 @@
 """Encrypt and Decrypt with AES keys (KMIP 1.4, 4.29 and 4.30).
 
-An ordinary KMIP key is stored encrypted, and this process decrypts it for the duration of one call. The client may
-choose any mode, even ECB, because it owns the key and KMIP's basic profile requires that.
+An ordinary KMIP key is stored encrypted, and this process decrypts the key for the duration of one call. The client
+owns the key and may choose any cipher mode, even ECB, as KMIP's basic profile requires.
 
 If the key is held in the HSM's token instead, the token performs the operation, and only GCM is allowed.
 """

@@ -1,11 +1,11 @@
 """Access control for KMIP clients, and the HSM officer's commands that block clients and revoke certificates.
 
-Deleting a client's name blocks the client (it is "shut out") and revokes all its existing certificates. If the name is
-unblocked later, only certificates issued since then work.
+The officer blocks a client ("shuts it out") by deleting the user with the client's name. That also revokes all the
+client's existing certificates. If the client is unblocked later, only certificates issued since then work.
 
-Cluster members on version 1 of the protocol between HSM nodes enforce the block, but don't understand revocations.
-While the cluster has such a member, the revocation is postponed. The name can't be unblocked until the revocation is
-stored, because the old certificates would work again.
+HSM nodes on an old release (link protocol version 1) enforce the block, but don't understand revocations. While the
+cluster has such a node, the revocation is postponed. The client must stay blocked until the revocation is stored, or
+the old certificates would work again.
 """
 
 from contextlib import suppress
@@ -95,9 +95,9 @@ class ClientAccess:
         return Spread(tuple(sorted(missing)))
 
     async def set_password(self, name: str, password: str) -> Spread:
-        """Sets a user's password. If `name` is a KMIP client that was blocked by deleting it, this unblocks the client.
+        """Sets a user's password. If `name` is a blocked KMIP client, this also unblocks the client.
 
-        The client's certificates from before the deletion stay revoked.
+        The client's certificates from before the block stay revoked.
         """
         if self._awaits_revocation(name):
             if advice := await self._upgrade_advice():
@@ -122,9 +122,9 @@ class ClientAccess:
         return 0 if fact is None else fact.version
 
     def _newest_issue(self, name: str) -> int:
-        """Returns the issue time up to which certificates must be revoked to cover all of this client's.
+        """Returns the cutoff for revoking all of a KMIP client's certificates by their issue time.
 
-        That is the current time, or the issue time of the client's newest known certificate if that is later.
+        The cutoff is the later of the current time and the issue time of the client's newest known certificate.
         """
         recorded = filter(None, map(recorded_certificate, self._store.of(FactKind.OBJECT)))
         return max([self._clock.wall() // SECOND, *(each.issued_s for each in recorded if each.name == name)])
@@ -146,8 +146,8 @@ class ClientAccess:
     async def _upgrade_advice(self) -> str:
         """Returns a message that names any HSM nodes too old to enforce certificate revocations, or else "".
 
-        The check is skipped, and "" returned, if the cluster already stores a revocation. Replication to such nodes has
-        then stopped anyway.
+        Also returns "" if the cluster already stores a revocation. Old nodes stop replicating at the first revocation,
+        so a further revocation does no more harm.
         """
         if self._store.has_revocations:
             return ""

@@ -54,8 +54,10 @@ def client_of(
 ) -> KmipClient:
     """Returns the client that a certificate identifies, or raises `NoKmipClient`.
 
-    `activating` lists the owners whose new keys are activated immediately. Called for every message, because
-    connections are long-lived and TLS 1.2 resumes sessions without checking the certificate's expiry.
+    `activating` lists the clients or groups whose new keys start in the Active state.
+
+    This runs for every message, so that an expired certificate is noticed. Connections are long-lived, and TLS 1.2
+    resumes sessions without checking the expiry.
     """
     shown = ClientCertificate.read(certificate)
     if shown.expires_s < now_s:
@@ -65,9 +67,10 @@ def client_of(
 
 
 def owner_of(name: str) -> str:
-    """Returns the owner of a KMIP client's objects: the client's group if its name has one, or else the client.
+    """Returns the owner of a KMIP client's objects.
 
-    Raises `NoKmipClient` if the name isn't a KMIP client's.
+    The owner is the group for a name of the form `kmip/GROUP/CLIENT`, and otherwise the client itself. Raises
+    `NoKmipClient` if the name isn't a KMIP client's.
     """
     match = _NAME.fullmatch(name)
     if match is None:

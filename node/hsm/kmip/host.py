@@ -61,11 +61,13 @@ class KmipHost:
         return await self._helpers.compute(work)
 
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
-        """Encrypts data in the token, under the cluster-wide key that is reserved for protecting KMIP objects.
+        """Encrypts data in the HSM's token, under the internal key that protects all stored KMIP objects.
 
-        No HSM user can use that key directly. If its material may no longer encrypt, this member generates new material
-        and retries, because a KMIP client can't switch to another key as a KMS caller can. That happens after a
-        rotation, and if the material's allowance of AES-GCM encryptions is used up or was lost with other members.
+        No HSM user can use the internal key directly, and KMIP clients can't choose a different key. So if the key's
+        material can no longer encrypt, this method generates new material and retries.
+
+        Material stops encrypting after the cluster's key-wrapping keys are rotated, or when its quota of AES-GCM
+        encryptions runs out. HSM nodes share that quota, so losing nodes can also exhaust it.
         """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))

@@ -1,7 +1,7 @@
 """Create Key Pair (KMIP 1.4, 4.2). The private key is generated in a token, and never leaves the tokens unwrapped.
 
-The exception is a client whose certificate permits extractable key pairs. Its private keys are generated outside the
-token and stored encrypted, like keys uploaded with Register. So that permission gives no way to extract a key from a
+As an exception, a client's certificate can permit extractable key pairs. Such a client's private keys are generated
+outside the token and stored encrypted, like keys uploaded with Register. So even that client can't extract a key from a
 token.
 """
 

@@ -119,10 +119,10 @@ async def _keep(
 
 
 async def failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribute, ...]) -> ManagedObject | None:
-    """Returns the object left by an earlier, failed attempt to create one with this name and attributes, or None.
+    """Returns the KMIP object left by an earlier, failed creation with the same name and attributes, or None.
 
-    The client's retry reuses that object. Deleting it would be unsafe, because another cluster member may have received
-    it and given it to a client.
+    The client's retry reuses the leftover object. Deleting the object would be unsafe, because another HSM node may
+    already have served a copy to a client.
     """
 
     # A key pair's public key is compared before the server has added these.
@@ -138,7 +138,10 @@ async def failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribu
 
 
 async def check_names(call: Call, attributes: tuple[Attribute, ...], if_taken: ResultReason) -> None:
-    """Raises `KmipRefusal` if another of the owner's objects has one of these names and isn't destroyed."""
+    """Raises `KmipRefusal` if a Name in `attributes` is already used by another object of the same owner.
+
+    Destroyed objects don't count.
+    """
     if await namesakes(call, attributes):
         raise KmipRefusal(if_taken, "another object has this name")
 
@@ -213,9 +216,9 @@ async def destroy(call: Call, fields: Fields) -> Payload:
 
 
 async def _destroy(call: Call, kept: ManagedObject) -> None:
-    """Erases a KMIP object's key material, and deletes the key in the HSM tokens to which it refers, if any.
+    """Erases a KMIP object's key material. If the object refers to a key in the HSM tokens, deletes that key too.
 
-    Raises `HsmRefusal` if too few cluster members have stored either deletion for it to be durable.
+    Raises `HsmRefusal` if either deletion has reached too few HSM nodes to be durable.
     """
     keeper = call.keeper
     if token_key := kept.token_key:

@@ -68,8 +68,8 @@ async def locate(call: Call, fields: Fields) -> Payload:
 def _selects_shared(wanted: Attribute) -> bool:
     """Whether a Locate request explicitly asks for the keys that HSM crypto users have shared with the client.
 
-    Other searches omit those keys. If they didn't, any crypto user could share a key that matches a client's search,
-    and so trick the client into encrypting under it.
+    All other searches omit shared keys. Otherwise any crypto user could share a key that matches a client's search, and
+    so trick the client into encrypting under that key.
     """
     if wanted.name == Name.NAME:
         return (Fields(wanted.value).text(Tag.NAME_VALUE) or "").startswith(CRYPTO_USER)

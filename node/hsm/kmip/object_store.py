@@ -1,7 +1,7 @@
 """Encrypts, stores and searches managed objects.
 
-Objects use envelope encryption: each has its own data key, which the token encrypts. The token therefore handles only
-32 bytes, which every module accepts, regardless of the object's size. Each data key encrypts only once.
+Objects use envelope encryption: each object has its own data key, and the HSM's token encrypts only that 32-byte key.
+Every PKCS #11 module accepts an input of that size, however large the object is. Each data key encrypts only once.
 """
 
 import uuid
@@ -56,7 +56,10 @@ class ManagedObjectStore:
         return self._changing.setdefault(owner, trio.Lock())
 
     def load(self, owner: str, uid: str) -> ManagedObject:
-        """Returns a stored object. Raises the same `KmipRefusal` whether it is another owner's or doesn't exist."""
+        """Returns the owner's KMIP object with this id.
+
+        Raises `KmipRefusal` if the object doesn't exist or has a different owner. The error is the same in both cases.
+        """
         found = self._shared.get(uid)
         if found is None or found.owner != owner:
             if self.token_keys.find_shared(owner, uid) is not None:
@@ -67,7 +70,7 @@ class ManagedObjectStore:
     def find(self, owner: str, uid: str) -> ManagedObject | None:
         """Returns the owner's object with this id, or None.
 
-        It also finds new objects that are hidden from clients until they are replicated to a second AZ.
+        The search includes new objects that clients can't see yet because no second AZ has a copy.
         """
         found = self._shared.get(uid, even_withheld=True)
         return found if found is not None and found.owner == owner else None
@@ -80,17 +83,17 @@ class ManagedObjectStore:
         await self._shared.create(objects)
 
     async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
-        """Makes a KMIP object's revocation or destruction durable, by replicating it from this member to enough others.
+        """Replicates a KMIP object's earlier revocation or destruction to enough HSM nodes to make it durable.
 
-        `weight` says whether the revocation or the destruction is meant. Returns True if this call has completed an
-        earlier request, which had failed on this member because too few members stored the update.
+        `weight` identifies the kind of update: revocation or destruction. Returns True if the original request had
+        failed on this node for lack of replicas, and is now complete.
         """
         return await self._shared.confirm(kept.uid, weight)
 
     async def store(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
         """Stores an updated KMIP object, and returns once it is on disk in two AZs.
 
-        `weight` is the amount by which the object's version rises, which decides between concurrent updates.
+        The object's version number rises by `weight`. Among concurrent updates, the highest version wins.
         """
         await self._shared.put(kept, weight)
 
@@ -113,7 +116,10 @@ class ManagedObjectStore:
                 await trio.lowlevel.checkpoint()
 
     async def make_room(self, owner: str, count: int = 1) -> None:
-        """If `count` more objects would exceed the owner's limit, purges destroyed ones, or raises `KmipRefusal`."""
+        """Ensures that the owner can store `count` more KMIP objects without exceeding its limit.
+
+        If necessary, purges the metadata of destroyed objects. Raises `KmipRefusal` if that frees too little.
+        """
         excess = len(await self._shared.find(owner)) + count - OBJECTS_MAX
         if excess <= 0:
             return

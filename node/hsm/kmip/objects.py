@@ -1,7 +1,7 @@
 """Managed objects: their stored form, their lifecycle states (KMIP 1.4, 3.22) and their key material.
 
-The client's item is stored unchanged in `sealed`, encrypted under a key that only the tokens hold. The rest of an
-object is in plaintext, so that it can be searched.
+The key or secret that a client supplies is stored in the field `sealed`, encrypted but otherwise unchanged. Decrypting
+that field needs a key that only the HSM tokens hold. The other fields are plaintext, so that objects can be searched.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -82,7 +82,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
 
     @property
     def token_key(self) -> bytes:
-        """The name of the key in the HSM tokens that this object refers to, or b"" if it isn't such a reference."""
+        """The name of the HSM-resident key that this KMIP object stands for, or b"" for any other object."""
         sealed = SEALED.decode(self.sealed) if self.sealed else None
         return b"" if sealed is None or sealed.data_key else sealed.content
 
@@ -102,7 +102,10 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         return moment is not None and moment <= now_s
 
     def state(self, now_s: int) -> State:
-        """Returns the state at `now_s`. It is derived from the dates, so it changes without a write."""
+        """Returns the object's KMIP lifecycle state at `now_s`.
+
+        The state is computed from date attributes such as Activation Date, so time alone can change it.
+        """
         # Rule H2: Revoke writes its member's time. If that clock is two hours fast and the date were compared here, the
         # other members would keep encrypting for two hours.
         compromised = self.value(Name.COMPROMISE_DATE) is not None
@@ -118,7 +121,11 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, max(now_s, self.changed_s)) else State.PRE_ACTIVE
 
     def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
-        """Returns the object with new attributes. An active object's Last Change Date never precedes its activation."""
+        """Returns a copy of the object with new attributes, and with `now_s` as its Last Change Date.
+
+        If the object was already activated and `now_s` is before its Activation Date, the Activation Date is used
+        instead.
+        """
         if (activated_s := self.number(Name.ACTIVATION_DATE)) is not None and activated_s <= self.changed_s:
             now_s = max(now_s, activated_s)
         return msgspec.structs.replace(self, attributes=attributes, changed_s=now_s)

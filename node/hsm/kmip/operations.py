@@ -165,8 +165,8 @@ def _place_of(error: Exception) -> str:
 def _translated(failure: HsmRefusal) -> KmipRefusal:
     """Converts an HSM error to a KMIP error.
 
-    KMIP has no result reason for temporary unavailability, so the message includes the HSM code. Another member may
-    succeed.
+    KMIP has no result reason for temporary unavailability. The error message therefore includes the HSM's error code,
+    which shows whether a retry at another HSM node may succeed.
     """
     if failure.code is HsmCode.NOT_ALLOWED:
         return KmipRefusal(ResultReason.PERMISSION_DENIED, failure.message)

@@ -87,9 +87,9 @@ def load_private_key(item: Item) -> PrivateKey:
 
 
 def _is_consistent(key: rsa.RSAPrivateNumbers) -> bool:
-    """Whether an RSA private key's numbers fit together, so that OpenSSL gets only odd moduli and bounded exponents.
+    """Whether an RSA private key's components are mathematically consistent.
 
-    It doesn't test that the factors are prime.
+    The check protects OpenSSL from even moduli and oversized exponents. It doesn't test that the factors are prime.
     """
     p, q, n, e = key.p, key.q, key.public_numbers.n, key.public_numbers.e
     if not (p > 2 and q > 2 and p * q == n and n % 2 and 2 < e < n and 0 < key.d < n and 0 < key.iqmp < p):

@@ -1,7 +1,7 @@
-"""ReKey (KMIP 1.4, 4.4): creates a replacement for a symmetric key, which takes over its names.
+"""ReKey (KMIP 1.4, 4.4): replaces a symmetric key, and moves the old key's Name attributes to the new key.
 
-The replacement is stored first, so that a name always finds a key. If the old key's update then fails, both have the
-name, Locate lists the replacement first, and a retry completes the operation.
+The new key is stored before the old key is updated, so a search by name always finds a key. If updating the old key
+fails, both keys have the name. Locate then lists the new key first, and a retry completes the operation.
 """
 
 from typing import Final

@@ -1,7 +1,7 @@
-"""Derives the attributes that KMIP 1.4 (section 3) requires for an object's type and that aren't stored with it.
+"""Computes the attributes that KMIP 1.4 (section 3) requires but that the server doesn't store, such as Digest.
 
-They are computed from the object's content when a request needs them. So objects that an earlier release stored have
-them too, and no member stores the digest of a password.
+These attributes are derived from the object's content on demand, which has two benefits. Objects stored by an earlier
+release get the attributes too. And if an object is a password, its digest is never stored.
 """
 
 from collections.abc import Collection
@@ -44,10 +44,10 @@ _MALFORMED: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVe
 async def completed(
     keeper: ManagedObjectStore, kept: ManagedObject, names: Collection[str] | None = None
 ) -> ManagedObject:
-    """Returns a copy of the object with the attributes added that KMIP requires, but that aren't stored with it.
+    """Returns a temporary copy of the KMIP object `kept`, with the required attributes that are computed on demand.
 
-    If `names` is given, attributes outside that list may still be missing. The copy is never stored. The object is
-    decrypted only if a wanted attribute must be derived from its content. Raises `HsmRefusal` or `KmipRefusal`.
+    If `names` is given, only the attributes in that list are sure to be computed. The object is decrypted only if a
+    wanted attribute depends on the object's content. The copy is never stored. Raises `HsmRefusal` or `KmipRefusal`.
     """
     derived: dict[str, Item] = {}
     if kept.kind is not ObjectType.OPAQUE_OBJECT and kept.value(Name.USAGE_MASK) is None:

@@ -30,7 +30,8 @@ class KmipServer:
     def __init__(self, operations: KmipOperations, *, activating: frozenset[str] = frozenset()) -> None:
         """Creates the server.
 
-        `activating` lists the clients or groups whose new keys start active. vSphere never activates its keys.
+        `activating` lists the clients or groups whose new keys start in the Active state. This is for clients such as
+        vSphere, which never send Activate.
         """
         self._operations = operations
         self._activating = activating

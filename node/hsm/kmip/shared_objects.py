@@ -113,7 +113,7 @@ class SharedObjects:
         return self._sharing.store.get(FactKind.OBJECT_DELETED, token_key) is not None
 
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
-        """Whether the request that created the object failed on this member, and the object is unmodified since."""
+        """Whether this KMIP object is left over from a failed creation on this HSM node, and is unmodified since."""
         return kept.version == 1 and (
             kept.uid in self._unacknowledged or _name(kept.uid) in self._sharing.store.withheld
         )
@@ -122,14 +122,16 @@ class SharedObjects:
         """Updates the object, and returns once it is on disk in two AZs and on all reachable members.
 
         Raises `KmipRefusal` if the object was modified since it was read, or is too large. Raises `HsmRefusal` if no
-        second AZ is available. If that AZ was lost during the write, the write may still take effect.
+        second AZ is available. If the second AZ failed in the middle of the write, the update may take effect despite
+        the error.
         """
         await self._say(kept.uid, kept.version, _encode(kept), weight)
 
     async def record_end_date(self, uid: str, name: str, until_s: int) -> None:
-        """Stores the date at which a key's use ends in a separate record, which no concurrent update can undo.
+        """Stores a date that ends a KMIP key's use, such as its Deactivation Date.
 
-        Raises `HsmRefusal` unless two AZs have that record.
+        The date gets its own replicated record, so that a concurrent update of the key can't undo it. Raises
+        `HsmRefusal` if that record doesn't reach two AZs.
         """
         sharing, permission = self._sharing, Permission(FactKind.OBJECT, _name(uid), name)
         lifts = permission.lifts(sharing.store, sharing.sign)
@@ -140,9 +142,9 @@ class SharedObjects:
     async def confirm(self, uid: str, weight: VersionStep) -> bool:
         """Sends a KMIP object's revocation or destruction to all members, to make sure that it is durable.
 
-        Call it before telling a client that the object is already revoked or destroyed. `weight` says which of the two
-        is meant. Returns True if this call has completed an earlier request that had failed on this member. Raises
-        `HsmRefusal` if too few members store the update.
+        Call this before telling a client that the object is already revoked or destroyed. `weight` identifies the kind
+        of update: revocation or destruction. Returns True if the original request had failed on this member, and is now
+        complete. Raises `HsmRefusal` if too few members store the update.
         """
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None
@@ -155,9 +157,10 @@ class SharedObjects:
         return True
 
     async def create(self, objects: Sequence[ManagedObject]) -> None:
-        """Stores the objects that are new, copies all to another AZ in one message, and then makes them visible.
+        """Stores new KMIP objects, copies them to another AZ in one message, and then makes them visible to clients.
 
-        Raises `KmipRefusal` if one is too large, and `HsmRefusal` if no second AZ is available.
+        An object that an earlier attempt has already stored isn't written again, but is still copied. Raises
+        `KmipRefusal` if an object is too large, and `HsmRefusal` if no second AZ is available.
         """
         new = {_name(each.uid): _encode(each) for each in objects if not each.version}
         if new:
@@ -203,8 +206,8 @@ class SharedObjects:
     async def _record_restrictions(self, fact: Fact) -> list[Fact]:
         """Returns the replicated records which say that an object was made Sensitive or non-Extractable after creation.
 
-        It creates any that are missing. They are separate from the object's own record, `fact`, so that a concurrent
-        update of the object can't undo the restriction.
+        Missing records are created. Each restriction is stored apart from the object's own record, `fact`, so that a
+        concurrent update of the object can't undo the restriction.
         """
         kept, store, records = _read(fact), self._sharing.store, list[Fact]()
         for flag, since_creation in _SINCE_CREATION.items():
@@ -222,9 +225,10 @@ class SharedObjects:
             raise _too_few_copies()
 
     async def _tell(self, facts: Sequence[Fact], only: set[NodeId] | None = None) -> set[NodeId]:
-        """Sends records to other members, and returns those that stored them.
+        """Sends records of KMIP objects to other HSM nodes, and returns the nodes that stored the records.
 
-        Includes the key that encrypts objects: a lagging member may lack it, which would make its copy useless.
+        The wrapped key that encrypts all KMIP objects is sent too. A lagging node may lack that key, and couldn't
+        decrypt the objects without it.
         """
         return await self._others.tell([*self._sharing.keys.get(KMIP_KEY, {}).values(), *facts], only=only)
 
@@ -263,7 +267,10 @@ class SharedObjects:
 
 
 def all_marks(owner: str, texts: Iterable[str] = ()) -> list[str]:
-    """Returns keys for the search index: `owner`, which matches all of its objects, and `owner/text` for each text."""
+    """Returns a KMIP object's search index terms: `owner`, and `owner/text` for each string in `texts`.
+
+    The bare term `owner` is used to list all objects of that owner.
+    """
     return [owner, *(f"{owner}/{text}" for text in texts)]
 
 

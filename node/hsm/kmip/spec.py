@@ -215,7 +215,10 @@ class KeyPairAlgorithm(IntEnum):
 
 
 class SignatureAlgorithm(IntEnum):
-    """Digital Signature Algorithm. Except for PSS, a name ends with that of its `HashingAlgorithm`."""
+    """The values of KMIP's Digital Signature Algorithm.
+
+    Each name, except the one for PSS, ends with the name of the `HashingAlgorithm` that the signature uses.
+    """
 
     RSA_SHA1 = 3
     RSA_SHA224 = 4

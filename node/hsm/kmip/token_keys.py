@@ -1,8 +1,8 @@
-"""Gives KMIP clients access to keys that are held in the HSM tokens, and never leave them in plaintext.
+"""Gives KMIP clients access to keys that stay inside the HSM tokens and are never exported in plaintext.
 
-Each KMIP owner (a client or a group of clients) acts as the HSM user `kmip/OWNER`. It can use the private keys that it
-created, and the keys that a crypto user has shared with it. A shared key appears as a read-only KMIP object, which is
-built on demand and not stored.
+Each KMIP owner (a client or a group of clients) acts as the HSM user `kmip/OWNER`. An owner can use its own private
+keys, and any keys that crypto users have shared with that owner. A shared key appears as a read-only KMIP object, which
+is built on demand and not stored.
 """
 
 from collections.abc import Iterator
@@ -101,8 +101,8 @@ class TokenKeys:
     async def begin_deletion(self, owner: str, name: bytes) -> None:
         """Deletes a key from the tokens of all reachable cluster members.
 
-        Unlike `delete`, it succeeds even if too few members were reached for the deletion to be durable. The caller
-        must ensure that afterwards.
+        Unlike `delete`, this method doesn't check how many members stored the deletion. The caller must make the
+        deletion durable afterwards.
         """
         try:
             await self.delete(owner, name)
@@ -111,10 +111,10 @@ class TokenKeys:
                 raise
 
     async def remove_share(self, owner: str, uid: str) -> Attribute | None:
-        """Gives up the KMIP owner's access to a key that a crypto user has shared with it. Idempotent.
+        """Ends the access of a KMIP client or group (`owner`) to a key that a crypto user has shared. Idempotent.
 
-        The key itself isn't deleted. Returns the Object Group attribute that marks keys as shared, or None if `uid`
-        isn't a key that was shared with this owner.
+        The key itself isn't deleted. On success, returns the KMIP Object Group attribute that all shared keys carry.
+        Returns None if the key `uid` was never shared with `owner`.
         """
         try:
             account, name = _account(owner), bytes.fromhex(uid.removesuffix(PUBLIC_SUFFIX))
@@ -159,8 +159,8 @@ def _account(owner: str) -> Account:
 def _as_objects(owner: str, info: ObjectInfo) -> list[ManagedObject]:
     """Presents a key that a crypto user has shared with `owner` as KMIP objects: one for AES, two for a key pair.
 
-    Returns [] for other types, and for the owner's own keys. Those already have stored KMIP objects, whose restrictions
-    a second object would bypass.
+    Returns [] for other key types, and for keys that belong to `owner`. An owner's own key already has a stored KMIP
+    object, and a second object would bypass the stored object's restrictions.
     """
     key_type, usage, uid = info.key_type, Usage(info.usage), info.name.hex()
     if key_type is None or key_type is KeyType.HMAC or info.owner == _account(owner).name:

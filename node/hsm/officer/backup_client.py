@@ -79,11 +79,13 @@ async def upgraded_link(officer: Officer, *, since: int = hsm_features.BACKUPS.s
 async def fetch_backup(
     officer: Officer, *, on_snapshot: Callable[[Event, bytes], None] = lambda _event, _id: None
 ) -> FetchedBackup:
-    """Fetches a backup from one member, once it has the records of all members that respond.
+    """Downloads a backup from one HSM node, after waiting for that node to catch up with all responding nodes.
 
-    `on_snapshot` is called before the download, so that the caller can log the backup. It gets `BACKUP`, or
-    `PARTIAL_BACKUP` if the members didn't all respond and agree, and the backup's id. Raises `OfficerFailed`,
-    `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
+    `on_snapshot` is called before the download, so that the caller can log the backup. The callback gets an event and
+    the backup's id. The event is `BACKUP` if all nodes responded and agreed on the access rules and the recovery key,
+    and otherwise `PARTIAL_BACKUP`.
+
+    Raises `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
     """
     responses = await officer.ask_living(_all_records)
     wanted = _merged(replica.facts.values() for replica in responses.received.values())
@@ -105,9 +107,9 @@ async def fetch_backup(
 
 
 async def confirm_backup(officer: Officer, header: BackupHeader) -> Mapping[NodeId, str]:
-    """Tells the HSM node that produced a backup that the file is saved, so that the keys in it count as backed up.
+    """Reports a saved backup file to the HSM node that produced the backup, so that the keys count as backed up.
 
-    Returns that node's name with the reason if the request failed, or else an empty mapping.
+    Returns an empty mapping on success, and `{node: reason}` on failure.
     """
 
     async def confirm(link: HsmLink) -> None:

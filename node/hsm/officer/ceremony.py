@@ -1,12 +1,12 @@
-"""The ceremonies that create and renew HSM cluster members. They run on the member's machine, with the tenant
-directory.
+"""The procedures (ceremonies) that create and renew the nodes of an HSM cluster.
 
-The first member generates the masking key, and every later one imports it: the new token generates a transport key
-pair, the officer signs its public key with the tenant's CA, and an existing member wraps the masking key under it. The
-pair exists only in memory and is used once.
+They run on the node's machine, and need the tenant directory, which holds the key of the tenant's CA.
 
-An interrupted ceremony resumes when it is run again. The node doesn't count as joined until its token has the masking
-key.
+All nodes share a masking key, which wraps other keys for replication. The first node generates the masking key. A later
+node's token generates a single-use transport key pair, which exists only in memory. The administrator signs the
+transport public key with the CA, and an existing node wraps the masking key under that public key.
+
+An interrupted ceremony resumes when it is run again. A node counts as joined only once its token has the masking key.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -54,10 +54,10 @@ WRAP_S_MAX: Final = 120.0
 async def found_cluster(
     config: HsmConfig, tenant: Tenant, *, password: str, environment: Environment, pins: TokenPins | None = None
 ) -> HsmMember:
-    """Creates the first member, and the user `kmsuser` with its password.
+    """Creates an HSM cluster's first node, and the user `kmsuser` with `password`.
 
-    Can be repeated until the officer has recorded the member. Pass `pins` for a token that the tenant has initialised.
-    Raises `OfficerFailed`, `SealError` or `TokenError`.
+    The call can be repeated until the administrator has recorded the node as a member. Pass `pins` if the tenant has
+    already initialised the PKCS #11 token. Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
     if tenant.rotations:
         raise OfficerFailed("the tenant directory has a cluster already: `keycluster hsm join` adds a member")
@@ -119,9 +119,11 @@ async def join_cluster(
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
     """Raises `OfficerFailed` if a node can't join safely, because an interrupted CA rotation may still take effect.
 
-    That rotation carries an older list of members, so it would erase the new node. The rotation is ruled out only if
-    all members respond, and every member that was asked to begin it has been removed. The officer's client must check
-    this, because members that took no part in the rotation don't know of it, and would accept the join.
+    The rotation would install a member list from before the join, and so drop the new node. Joining is safe only under
+    two conditions: all members respond, and every member that was asked to begin the rotation has been removed.
+
+    This check runs in the administrator's client, because some members may not know of the rotation and would accept
+    the join.
     """
     if officer.tenant.proposed is None:
         return
@@ -278,7 +280,7 @@ def begin_member(config: HsmConfig, tenant: Tenant, environment: Environment) ->
 
 
 def _certificate(config: HsmConfig, tenant: Tenant, private_key: bytes, environment: Environment) -> bytes:
-    """Issues a certificate for the currently configured addresses, which KMIP clients verify."""
+    """Issues an HSM node's TLS certificate, with the node's configured addresses for KMIP clients to verify."""
     servers = [config.link, *([] if config.kmip is None else [config.kmip])]
     hosts = tuple(split_address(server.advertised)[0] for server in servers)
     public_key, now = public_key_of_private(private_key), environment.clock.wall()

@@ -1,4 +1,7 @@
-"""The officer's operations on a running cluster, from any machine that has the tenant directory."""
+"""The client with which an administrator (the officer) manages a running HSM cluster.
+
+It runs on any machine that has the tenant directory, which holds the officer's credentials.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -73,9 +76,9 @@ class Responses(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of an officer's update: the members that lack it, and whether enough AZs have stored it.
+    """The result of an administrator's update: which HSM nodes missed the update, and whether enough AZs stored it.
 
-    The update is in effect at all other members, even if `is_durable` is false.
+    The nodes that received the update apply it even if `is_durable` is false.
     """
 
     missing: tuple[NodeId, ...] = ()
@@ -116,7 +119,10 @@ class Officer:
 
     @asynccontextmanager
     async def link(self, member: HsmMember) -> AsyncIterator[OfficerLink]:
-        """Connects to a member as the officer. The link collects approvals when it needs them. Raises `LinkLost`."""
+        """Connects to an HSM node as the cluster's administrator. Raises `LinkLost`.
+
+        If a request needs M-of-N approval, the returned connection collects the approvals automatically.
+        """
         new_link = partial(OfficerLink, cluster_id=self.tenant.cluster_id, hooks=self.hooks)
         network, ca = self._environment.network, self.tenant.chain.cas
         async with connected(member, network=network, identity=self._identity, tenant_ca=ca, new_link=new_link) as link:
@@ -176,9 +182,9 @@ class Officer:
     async def _run_and_relay(
         self, request: HsmRequest, runner: HsmMember, status: HsmStatus, reached: Sequence[HsmMember]
     ) -> set[NodeId]:
-        """Runs an update at the member `runner`, and forwards the resulting records to members that it couldn't reach.
+        """Runs an update at the HSM node `runner`, and forwards the result to the nodes that `runner` couldn't reach.
 
-        `reached` lists the members that the officer can reach. Returns the members that now have the update.
+        `reached` lists the nodes that this client can reach. Returns the nodes that now have the update.
         """
         async with self.link(runner) as link:
             spread = await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
@@ -187,9 +193,9 @@ class Officer:
         return told | await self._relay([runner], [member for member in reached if member.node not in told])
 
     async def _relay(self, sources: Sequence[HsmMember], targets: Sequence[HsmMember]) -> set[NodeId]:
-        """Copies the records of users, shares and revocations from the `sources` members to the `targets`.
+        """Copies the records of users, shared keys and revocations from the HSM nodes `sources` to the nodes `targets`.
 
-        Returns the targets that now have all records of the sources that responded.
+        Sources that don't respond are skipped. Returns the targets that now have all the copied records.
         """
         read = (await self.ask_each(read_access_records, sources if targets else ())).received
         if not read:
@@ -222,7 +228,10 @@ class Officer:
         return Responses(dict(sorted(responses.items())), dict(sorted(missing.items())))
 
     async def ask_living(self, ask: Callable[[HsmLink], Awaitable[T]]) -> Responses[T]:
-        """Refreshes `members`, and runs `ask` against all that respond. Raises `OfficerFailed` if none does."""
+        """Refreshes the list of HSM nodes, and calls `ask` with a connection to each node that responds.
+
+        Raises `OfficerFailed` if no node responds.
+        """
         silent = await self.learn_members()
         responses = await self.ask_each(ask, [member for member in self.members if member.node not in silent])
         missing = dict(sorted((silent | responses.missing).items()))
@@ -237,14 +246,14 @@ class Officer:
         untrusted: HsmMember | None = None,
         quorum: Quorum | None = None,
     ) -> None:
-        """Collects and submits the officers' approvals for a command that sends a request to each of several members.
+        """Collects and submits M-of-N approvals for a command that sends one request to each of several HSM nodes.
 
-        It fetches a challenge from each member that responds, and the officers sign once for all challenges. It does
-        nothing if no member requires M-of-N approval. Raises `ApprovalFailed`.
+        Each responding node issues a challenge, and the officers sign all challenges together. Nothing happens if no
+        node requires approval. Raises `ApprovalFailed`.
 
-        `untrusted` is a possibly compromised member, which must not be able to block the command with a bogus
-        challenge. So that member's challenge is included in only two cases: it names the M-of-N setting `quorum`, or it
-        matches another member's challenge in its setting and, roughly, its expiry.
+        `untrusted` is a possibly compromised node, which could try to block the command with a bogus challenge. That
+        node's challenge is included only if it is plausible. The challenge must either name the expected M-of-N
+        setting, `quorum`, or have the same setting and roughly the same expiry as another node's challenge.
         """
         challenges: dict[HsmMember, Challenge] = {}
 
@@ -283,9 +292,9 @@ class Officer:
         return {m.node: responses.received.get(m.node) or responses.missing[m.node] for m in self.members}
 
     async def records(self) -> tuple[MemberRecords, dict[NodeId, str]]:
-        """Returns the merged records of all members, except KMIP objects, and the members that didn't respond.
+        """Fetches and merges the replicated records of all HSM nodes, leaving out KMIP objects.
 
-        Raises `OfficerFailed` if none responds.
+        Returns the merged records and the nodes that didn't respond. Raises `OfficerFailed` if no node responds.
         """
         responses = await self.ask_living(_read_records)
         records = (record for replica in responses.received.values() for record in replica.facts.values())
@@ -301,9 +310,9 @@ class Officer:
                 return keys
 
     async def learn_members(self) -> dict[NodeId, str]:
-        """Updates `members` from all members that respond, because any one of them may lag.
+        """Refreshes this client's list of HSM nodes. All nodes are asked, because a single node's list may be stale.
 
-        Returns the members that didn't respond, each with the reason. Raises `OfficerFailed` if none did.
+        Returns the nodes that didn't respond, each with the reason. Raises `OfficerFailed` if no node responded.
         """
         asked: set[HsmMember] = set()
         responded: set[NodeId] = set()
@@ -340,9 +349,9 @@ class Officer:
     # Removal.
 
     async def check_unconfirmed(self) -> Responses[HsmStatus]:
-        """Asks the removed members that haven't yet confirmed destroying their keys whether they have done so.
+        """Checks whether removed HSM nodes have destroyed their keys. Nodes that confirmed this earlier are skipped.
 
-        Returns the status, or the failure to respond, of each one that may still have its keys.
+        For each node that may still have keys, returns the node's status or the reason why the node didn't respond.
         """
         responses = await self.ask_each(read_status, list(self.unconfirmed.values()))
         for node, status in list(responses.received.items()):
@@ -366,18 +375,21 @@ class Officer:
         progress: Callable[[str], None] = lambda _: None,
         report: Callable[[str], None] = lambda _: None,
     ) -> Spread:
-        """Removes a member permanently. If it responds, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
+        """Permanently removes the HSM node `node` from the cluster. Raises `OfficerFailed` or `LinkLost`.
 
-        Without `force`, it first waits until every other responding member has all of that member's records. A member
-        that doesn't respond is *suspended*: it is removed, but keeps its keys, which may be the only copies. With
-        `force`, that happens only if `suspends_if_silent` is set.
+        A reachable node destroys its keys. Before that, the call waits until every other responding member has all the
+        node's records. `force` skips that wait.
 
-        Calling this again for a suspended member erases it, if all of its keys have another copy or `force` is set.
-        With `keeps_keys`, the others first copy the keys that they lack. `report` gets a line for each key and update
-        that they lack.
+        An unreachable node is *suspended*: it is removed but keeps its keys, which may be the only copies. With
+        `force`, the node is suspended only if `suspends_if_silent` is also set.
 
-        For any other removed member, or with `distrusts`, a further call only resends the removal. With `distrusts`,
-        that member can demand approvals only under the cluster's current M-of-N setting.
+        A second call for a suspended node erases the node's keys, if every key has another copy or `force` is set. With
+        `keeps_keys`, the remaining members first copy their missing keys from the node. `report` gets a line for each
+        missing key or update.
+
+        A second call only resends the removal if the node isn't suspended, or if `distrusts` is set. `distrusts` treats
+        the node as possibly compromised: the node's demand for approvals counts only if it uses the cluster's current
+        M-of-N setting.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -422,9 +434,10 @@ class Officer:
         keeps_keys: bool,
         report: Callable[[str], None],
     ) -> Spread:
-        """Tells a suspended member, which was removed while unreachable and has kept its keys, to erase those keys.
+        """Tells a suspended HSM node to erase its keys. Such a node was removed while unreachable, and kept its keys.
 
-        Unless `force` is set, it raises `OfficerFailed` instead if a responding member lacks a copy of any of them.
+        Raises `OfficerFailed` instead if any of those keys is missing from a responding member of the cluster. `force`
+        skips that check.
         """
         member = _member_in(record)
         if not force:
@@ -452,10 +465,9 @@ class Officer:
         return spread
 
     async def unlisted_member(self, node: NodeId) -> HsmMember | None:
-        """Looks up `node` among the HSM nodes that a CA rotation has left out of the cluster unknowingly.
+        """Returns the HSM node `node` if a CA rotation has accidentally dropped it from the cluster, or else None.
 
-        Such a node joined under the old CA, but is missing from the member list that the new CA signed. Returns None if
-        `node` isn't one of them.
+        Such a node joined under the old CA, but is missing from the member list that the new CA signed.
         """
         states = await self.ask_each(read_rotation, self.members if self.tenant.rotations else ())
         members = (_member_in(record) for state in states.received.values() for record in state.unlisted)
@@ -501,11 +513,11 @@ class Officer:
         return {member.node: await self._tell_removed(member, record) for member, record in removals.items()}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
-        """Finds out whether `removed`, a member that is about to be removed and didn't respond, is really down.
+        """Checks whether an unresponsive HSM node, `removed`, is really down before it is removed from the cluster.
 
-        Returns True once it responds, and False once none of the remaining members (`survivors`) reaches it either.
-        Raises `OfficerFailed` if after `patience_s` they still reach it but the officer can't: the member isn't lost,
-        and removing it would destroy its data.
+        Returns True if the node responds after all. Returns False if the other nodes (`survivors`) can't reach the node
+        either. Raises `OfficerFailed` if, after `patience_s`, a survivor reaches the node but this client doesn't. The
+        node is then still running, and removal would destroy its data.
         """
         until = trio.current_time() + patience_s
         while True:
@@ -530,11 +542,10 @@ class Officer:
     async def _until_copied(
         self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float, progress: Callable[[str], None]
     ) -> None:
-        """Waits until each survivor has all records of `removed`. Raises `OfficerFailed` if a survivor makes no
-        progress.
+        """Waits until the remaining HSM nodes (`survivors`) have all records of `removed`, which is about to leave.
 
-        The records of `removed` are read only once. Any key or object acknowledged later is already on a second
-        member's disk.
+        Raises `OfficerFailed` if a survivor makes no progress. Reading the records of `removed` once is enough: a key
+        or object created later is acknowledged only after a second node has stored it.
         """
         source, reading = MemberRecords(), removed
         try:
@@ -563,8 +574,8 @@ class Officer:
     def _removal(self, member: HsmMember, *, suspends: bool = False) -> Fact:
         """Signs and returns the record that removes a member from the cluster.
 
-        With `suspends`, the member keeps its keys. It also works for a member that is known only from the officer's
-        local files (the tenant directory), and of which the cluster has sent no record.
+        With `suspends`, the record lets the member keep its keys. The member's current record isn't required, so a
+        member can be removed even if only the administrator's local files list it.
         """
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
@@ -591,20 +602,20 @@ class Officer:
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:
-        """Notes that a removed member has confirmed destroying its keys, by taking it out of `unconfirmed`.
+        """Takes a removed HSM node off `unconfirmed`, the list of removed nodes that may still have their keys.
 
-        It does nothing while the outcome of an interrupted CA rotation is unknown. That rotation carries an older list
-        of members, so it could still bring the removed member back.
+        The node stays on the list while the outcome of an interrupted CA rotation is unknown. That rotation would
+        install an older member list, which could bring the node back into the cluster.
         """
         if self.tenant.proposed is None and all(member.node != node for member in self.members):
             self.unconfirmed.pop(node, None)
 
 
 def removal_version(version: int) -> int:
-    """Returns the version number for the record that removes a member, given the `version` of its current record.
+    """Returns the version number for a record that removes an HSM node. `version` is that of the node's current record.
 
-    The result is higher, unless `version` is already the maximum. The removal takes effect even then, because it wins
-    against another record with the same version.
+    The result is normally higher than `version`. If `version` is already the maximum, the result is equal. That is
+    enough, because a removal wins a tie.
     """
     return min(version + REMOVAL_LEAP, FACT_VERSION_MAX)
 
@@ -671,8 +682,8 @@ async def lacking_after_wait(link: HsmLink, records: Sequence[Fact], patience_s:
 async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
     """Waits up to `patience_s` until the HSM node behind `link` has a quota of encryptions for every key.
 
-    AES-GCM limits the encryptions per key, and the members divide that limit among themselves. Call this before
-    removing another member: a new member gets its quota from its peers, and a removed peer's quota is lost.
+    AES-GCM limits the encryptions per key, and the nodes divide that limit among themselves. A newly joined node gets
+    its quota from its peers. Call this before removing one of those peers, because a removed peer's quota is lost.
     """
     until = trio.current_time() + patience_s
     while (await read_status(link)).unbudgeted and trio.current_time() < until:  # noqa: ASYNC110

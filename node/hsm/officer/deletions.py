@@ -1,7 +1,7 @@
 """Predicts from a member's records whether it would refuse to delete a crypto user or an application key.
 
-In a network partition, the officer runs such a deletion on each side in turn. It checks all sides beforehand, because a
-deletion on the first side can't be undone if the second refuses.
+During a network partition, the administrator's client runs such a deletion on each side in turn. The client checks all
+sides beforehand, because a deletion on the first side can't be undone if the second side refuses.
 """
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
@@ -14,9 +14,10 @@ from keycluster.node.hsm.state.objects import Account, owner_of
 
 
 def check_deletable(request: DeleteCryptoUser | DeleteObject, records: MemberRecords) -> None:
-    """Raises `HsmRefusal` if a member with these records would refuse the deletion.
+    """Raises `HsmRefusal` if an HSM node with these records would refuse to delete the requested user or object.
 
-    It would if the user still owns objects, or an object has CKA_DESTROYABLE false, unless the request overrides that.
+    Deleting a user who still owns objects needs `request.with_objects`. Deleting an object with CKA_DESTROYABLE false
+    needs `request.force`.
     """
     names = [request.name] if isinstance(request, DeleteObject) else _owned_by(request.user, records)
     found = {name: record for name in names if (record := records.get(FactKind.OBJECT_ATTRIBUTES, name)) is not None}

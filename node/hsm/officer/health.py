@@ -17,9 +17,10 @@ SETTLE_POLL_S: Final = 0.5
 
 
 def find_partitions(responses: Mapping[NodeId, HsmStatus | str]) -> dict[NodeId, tuple[NodeId, ...]]:
-    """Returns the responding members that lack a connection to others that respond, each with those others.
+    """Detects network partitions: maps each running HSM node to the running peers that it can't reach.
 
-    A member that doesn't respond may simply be down, so it doesn't count. A removed member has no connections.
+    Nodes that reach all their peers are omitted. Nodes that gave no status are ignored, because they may simply be
+    down. Removed nodes are ignored too, because they keep no connections.
     """
     running = {
         node: status
@@ -47,9 +48,11 @@ async def settled_statuses(officer: Officer) -> dict[NodeId, HsmStatus | str]:
 
 
 async def clock_skews(officer: Officer, statuses: Mapping[NodeId, HsmStatus | str], clock: Clock) -> dict[NodeId, int]:
-    """Returns the seconds by which each member's clock is ahead of this one, for the members that report their time.
+    """Returns how many seconds each HSM node's clock is ahead of the local clock.
 
-    It asks again, to time each request. Only the part of a difference counts that the round trip can't explain.
+    Nodes whose status has no time are omitted. The other nodes get a new, timed request, so that network delay isn't
+    mistaken for skew. If a node's time lies between the sending of the request and the arrival of the response, its
+    skew is 0.
     """
 
     async def measure(link: HsmLink) -> int:

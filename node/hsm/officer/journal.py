@@ -1,7 +1,8 @@
-"""The tenant directory's journal of the officer's backups, revocations and deletions: one JSON object per line.
+"""The administrator's local journal of backups, revocations and deletions: one JSON object per line.
 
-A restore would undo everything that followed the backup. From the journal it repeats the revocations, and reports the
-deleted keys. An entry can only take access away, so the file needs no signature.
+Restoring a backup would undo all later revocations and deletions. So the restore reads this journal, repeats the
+revocations, and reports which deleted keys are back. The file needs no signature, because a forged entry could only
+take access away.
 
 `EFFECTS` must list every request that the officer can send, so a new command can't be left out by mistake.
 """
@@ -104,9 +105,10 @@ require(
 
 
 def entry_for(request: HsmRequest, now_s: int) -> JournalEntry | None:
-    """Returns the journal entry for an officer's request, or None if a later restore needn't know of the request.
+    """Returns the journal entry for an administrator's request, or None if the request is irrelevant to restores.
 
-    Call it for every request that may have taken effect, even without a response.
+    A restore uses the journal to repeat revocations that followed the backup. So call this for every request that may
+    have taken effect, even if no response arrived.
     """
     if isinstance(request, hsm_applications.SetCryptoUser) and request.is_new:  # It revokes no password.
         return None
@@ -153,9 +155,9 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
     """Returns the journal entries of the commands whose effects may be missing from a backup.
 
-    Normally these are the entries that were written during or after the backup. If a member was unreachable or out of
-    sync during the backup, the result starts earlier, at the last backup for which all members responded and agreed. If
-    the journal doesn't list the backup, the result has the entries dated `created_s` or later.
+    Normally these are the entries written during or after the backup. But a backup is partial if an HSM node was
+    unreachable or out of sync at the time. For a partial backup, the result starts at the preceding complete backup. If
+    the journal doesn't list `backup_id`, the result has the entries dated `created_s` or later.
     """
     for place, entry in enumerate(entries):
         if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():

@@ -1,4 +1,4 @@
-"""The officer's side of quorum approval: a connection that has a request approved when the member demands it."""
+"""The administrator's connection to an HSM node, which collects M-of-N approvals for the requests that need them."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ async def no_approvals(request: ApprovalRequest) -> Sequence[Approval]:
 
 @dataclass(frozen=True, slots=True)
 class OfficerHooks:
-    """The callbacks through which the officer's client reaches people and the tenant directory."""
+    """Callbacks with which the administrator's client collects M-of-N approvals and updates its local files."""
 
     collect_approvals: Callable[[ApprovalRequest], Awaitable[Sequence[Approval]]] = no_approvals
     """Waits until enough officers have signed. Raises `ApprovalFailed`."""

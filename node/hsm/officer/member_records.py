@@ -66,10 +66,10 @@ class MemberRecords:
         return self.facts.get((kind, name))
 
     def lacks(self, record: Fact) -> bool:
-        """Whether `record` is new to this copy: it isn't stored, superseded or deleted here.
+        """Whether `record` is missing from this set of records. A newer version or a tombstone counts as present.
 
-        The result is always false for the records in which a member publishes its own protocol version and certificate.
-        Nobody needs a copy of those once that member is removed.
+        The records of an HSM node's own protocol version and certificate never count as missing. They are useless once
+        that node is removed, so they need no copy.
         """
         if record.kind is FactKind.OBJECT and record.name.startswith((MEMBER_REPORT, MEMBER_CERTIFICATE)):
             return False  # These are of use only while their own member exists.

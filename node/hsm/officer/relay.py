@@ -1,7 +1,8 @@
-"""Carries users, revocations and deletions between members that the officer reaches, but that can't reach each other.
+"""Relays users, revocations and deletions through the administrator's client during a partition between HSM nodes.
 
-A command runs at one member, and the others get the records that this member signed. So all have the same outcome, and
-a quorum approves the command once. Members accept only records that a current member signed (`RelayAccessRecords`).
+A command runs at one node only. The client then copies the resulting signed records to the nodes across the partition.
+So all nodes get the same outcome, and the command needs M-of-N approval only once. A node accepts relayed records only
+if a current cluster member signed them (`RelayAccessRecords`).
 """
 
 from collections.abc import Sequence
@@ -37,7 +38,7 @@ async def read_access_records(link: HsmLink) -> list[Fact]:
 
 
 async def relay(link: HsmLink, records: Sequence[Fact]) -> bool:
-    """Sends a member those of the records that it lacks. Returns whether it now has all of them on disk."""
+    """Sends an HSM node the `records` that it lacks. Returns whether the node now has all `records` on disk."""
     known = MemberRecords(await read_access_records(link))
     pages: list[list[Fact]] = []
     size = 0

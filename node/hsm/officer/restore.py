@@ -1,11 +1,13 @@
-"""The ceremony that creates the first member of a restored cluster from a backup.
+"""Restores an HSM cluster from a backup, by creating the restored cluster's first node.
 
-The cluster keeps its id and its CA, so certificates and custom key stores stay valid. All earlier members are recorded
-as removed. Nobody knows how often they encrypted after the backup, so their key materials only decrypt from here on,
-and every key gets a new material with a full encryption budget.
+The cluster keeps its id and its CA, so certificates and custom key stores stay valid. All earlier nodes are recorded as
+removed.
 
-If the tenant directory has a later CA than the backup, the restored cluster gets that CA and new masking keys, so the
-rotation stays in force.
+AES-GCM limits the encryptions per key, and the number performed after the backup is unknown. So restored key material
+only decrypts, and every key gets new material with a full quota of encryptions.
+
+The administrator's files may show that the CA was rotated after the backup. The restored cluster then gets the newer CA
+and new key-wrapping (masking) keys, so the restore doesn't undo the rotation.
 
 An interrupted restore resumes when it is run again with the same backup.
 """
@@ -77,7 +79,7 @@ class RestorePlan:
 
     @property
     def retires_recovery_key(self) -> bool:
-        """Whether the recovery key, to which this backup is encrypted, has been replaced by a newer one since."""
+        """Whether the backup being restored is encrypted to a recovery key that has since been replaced."""
         own = self.backup.file.recovery_key_id
         rotated = (Event.ROTATED, self.current_tenant.chain.id.hex())
 
@@ -92,10 +94,11 @@ class RestorePlan:
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
     def quorum(self) -> Quorum:
-        """Returns the restored cluster's M-of-N approval setting, which is off if the officer has asked for that.
+        """Returns the M-of-N approval setting for the restored cluster. Approval is off if `keeps_quorum` is false.
 
-        If it was changed after the backup, the result has the higher threshold of the two settings, and only the
-        officers that are in both. Raises `OfficerFailed` if too few officers remain.
+        If the setting was changed after the backup, the old and new settings are combined. The result has the higher
+        threshold, and only the officers listed in both settings. Raises `OfficerFailed` if too few officers remain to
+        meet the threshold.
         """
         stored, later = stored_quorum(MemberRecords(self.backup.records).get), quorums_in(self.later)
         if not self.keeps_quorum:
@@ -139,7 +142,8 @@ async def check_cluster_is_lost(
 ) -> None:
     """Raises `OfficerFailed` if the cluster to be restored is still running, or has used the new node's name before.
 
-    It counts as running if any member that the backup or `known` lists responds and still has its keys.
+    The check contacts every HSM node listed in the backup or in `known`. The cluster counts as running if any of those
+    nodes responds and still has its keys.
     """
     records = [record for record in plan.backup.records if record.kind is FactKind.MEMBER]
     if config.node in {*(record.name.decode() for record in records), *(member.node for member in known)}:
@@ -238,7 +242,7 @@ async def _import_records(state: ReplicatedState, plan: RestorePlan, progress: C
 
 
 async def _renew_masking_keys(state: ReplicatedState, token: Token) -> None:
-    """Generates new masking (key-wrapping) keys for the restored cluster, if the backup predates their rotation."""
+    """Generates new masking (key-wrapping) keys for a restored cluster, if the CA was rotated after the backup."""
     if generation := state.chain.generation:
         for id_ in sorted(in_generation(generation, await token.masking_keys())):
             await token.make_masking_key(id_)
@@ -251,9 +255,10 @@ def _as_lost(record: Fact, tenant: Tenant) -> Fact:
 
 
 async def _add_materials(state: ReplicatedState, now: int) -> int:
-    """Adds new key material to each restored key, because nobody knows how often the old material has encrypted.
+    """Adds new key material to each restored key. Returns the number of keys skipped because the token was full.
 
-    Returns the number of keys that got none because the token was full.
+    The old material must not encrypt again: AES-GCM limits the encryptions per key, and the number performed after the
+    backup is unknown.
     """
     names = sorted(state.keys)
     for done, name in enumerate(names):
@@ -265,9 +270,10 @@ async def _add_materials(state: ReplicatedState, now: int) -> int:
 
 
 async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalEntry], report: RestoreReport) -> None:
-    """Applies the revocations that the officer's journal lists after the backup to the restored cluster.
+    """Repeats, in a restored cluster, the revocations that the administrator performed after the backup was taken.
 
-    Keys that were deleted since are only added to `report`, because their deletion may be the reason for the restore.
+    `entries` come from the administrator's journal. Key deletions aren't repeated, but only added to `report`, because
+    recovering a deleted key may be the purpose of the restore.
     """
     objects = {name.hex() for name in (*state.keys, *state.objects.by_name)}
     for entry in entries:
@@ -302,7 +308,8 @@ async def _turn_option_off(state: ReplicatedState, entry: JournalEntry) -> str:
 async def _disable_user(state: ReplicatedState, entry: JournalEntry) -> str:
     """Locks a restored user that was deleted, or whose password was reset, after the backup.
 
-    It doesn't delete the user again, which would orphan a crypto user's keys. Returns a line for the report, or "".
+    A deleted user is only locked, because repeating the deletion would leave the user's restored keys without an owner.
+    Returns a line for the restore's report, or "".
     """
     is_crypto_user = entry.event in (Event.CRYPTO_USER_RESET, Event.CRYPTO_USER_DELETED)
     record = state.store.get(FactKind.CRYPTO_USER if is_crypto_user else FactKind.USER, entry.subject.encode())

@@ -78,9 +78,9 @@ class RotationPlan:
 
     @property
     def confirmation_code(self) -> str:
-        """The digest of this plan that a script passes to `--confirm`.
+        """A digest of this CA rotation plan. A script passes the digest to `--confirm` to approve the plan.
 
-        It doesn't change when a member stops or starts.
+        The digest stays the same when an HSM node stops or starts.
         """
         kept = sorted((each.node, each.az, each.address, each.identity_key) for each in (*self.present, *self.absent))
         regions = sorted(region.public_key for region in self.regions)
@@ -148,7 +148,10 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
 
 
 def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence[HsmMember]) -> None:
-    """Raises `OfficerFailed` if an earlier, interrupted rotation could still give some members a different new CA."""
+    """Raises `OfficerFailed` if a new CA rotation could conflict with an earlier, interrupted attempt.
+
+    If both took effect, the HSM nodes would end up with different CAs.
+    """
     if living := sorted(asked & {member.node for member in officer.members}):
         raise OfficerFailed(
             f"{living[0]} may still accept the interrupted rotation, so it must begin this one, or be removed first: "
@@ -162,9 +165,10 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
-    """Returns the state of each responding member that has quarantined (set aside) updates after a CA rotation.
+    """Returns the rotation status of each responding HSM node that holds quarantined (set aside) updates.
 
-    Those updates were accepted under the old CA, so the officer must review them.
+    After a CA rotation, a node quarantines suspect updates that it accepted under the old CA. The administrator must
+    review those updates.
     """
     states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
     return {node: state for node, state in states.received.items() if state.set_aside}
@@ -182,10 +186,11 @@ async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCer
 
 
 async def remove_members(officer: Officer, plan: RotationPlan, *, progress: Callable[[str], None]) -> None:
-    """Removes the members that the plan excludes from a CA rotation. Call it before the rotation begins.
+    """Removes the HSM nodes that `plan` excludes from the cluster. Call this before the CA rotation begins.
 
-    Leaving this to the rotation has two risks. If the rotation took effect late, those members would receive further
-    keys meanwhile. And one that is cut off from its peers wouldn't accept a removal that the new CA has signed.
+    The rotation would remove these nodes too, but relying on that has two risks. If the rotation were delayed, the
+    nodes would keep receiving new keys. And a node that is cut off from its peers wouldn't know the new CA, and would
+    reject a removal signed by that CA.
     """
     await officer.learn_members()
     _check_confirmed(officer, plan)
@@ -268,14 +273,15 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 
 
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
-    """Finds out whether an interrupted CA rotation took effect, and if so saves the new CA and switches to it.
+    """Finds out whether an interrupted CA rotation took effect. If so, saves the new CA and makes `officer` use it.
 
-    If the rotation didn't take effect, its new CA stays saved as a proposal, because the request may still be in
-    transit. The officer may have tried several times, each time with a different new CA. Returns True only if the
-    cluster has switched to the CA of an attempt other than the latest.
+    Otherwise the proposed CA stays on file, because the rotation request may still be in transit.
 
-    Commands other than `hsm rotate` pass `is_rotating=False`. They tolerate members that don't respond, and keep using
-    the old CA while any member that took part in the rotation still does.
+    There may have been several attempts, each with a different proposed CA. Returns True if an earlier attempt took
+    effect instead of the latest attempt, and False in all other cases.
+
+    Commands other than `hsm rotate` pass `is_rotating=False`. Unresponsive HSM nodes are then tolerated, and `officer`
+    keeps the old CA as long as any node taking part in the rotation still reports the old CA.
     """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
@@ -305,9 +311,9 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
     """Raises `OfficerFailed` if an interrupted CA rotation has reached only members that were then removed.
 
-    `rotated` lists the members that have the new CA, and the check fails if any member reports all of them as removed.
-    The removals may come from the officer, or from an attacker with the old CA's key. So only the officer can decide
-    whether the members with the new CA or the others are the real cluster.
+    `rotated` lists the members that have the new CA. The check fails if any member reports that all of `rotated` were
+    removed. The cluster has then split into a group with the new CA and a group with the old CA. The removals may be
+    genuine, or forged with the old CA's key, so only the administrator can decide which group to trust.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:
@@ -321,11 +327,13 @@ async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: C
 
 
 async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
-    """Regains control of a cluster that has lost every member which knew of the last CA rotation.
+    """Regains control of a cluster in which all surviving HSM nodes missed the last CA rotation.
 
-    Returns the officer's credentials under the old CA, which the surviving members still trust, and the survivors'
-    names. The caller must then start a new CA rotation on the survivors. They can't catch up with the lost rotation,
-    because no member is left to check their updates or to give them its CA.
+    The survivors still trust the old CA. Returns the administrator's credentials under that CA, and the survivors'
+    names.
+
+    The caller must then start a new CA rotation. The survivors can't complete the missed rotation, because that needs a
+    peer that already has the newer CA and can check their updates.
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
     if current := [node for node, state in states.items() if state.ca == tenant.ca]:
@@ -386,7 +394,11 @@ async def continue_rotation(
 
 
 async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:
-    """Tells a member that missed a CA rotation to keep or destroy the keys that only it has, and has quarantined."""
+    """Tells the HSM node `node` to keep or destroy its quarantined (set aside) keys.
+
+    A node that missed a CA rotation quarantines the keys that its peers lack, because an attacker with the old CA could
+    have created those keys.
+    """
     member = next((member for member in officer.members if member.node == node), None)
     if member is None:
         raise OfficerFailed(f"{node} is not a member")
@@ -410,10 +422,10 @@ def _has_rotated(state: RotationState, tenant: Tenant) -> bool:
 
 
 async def _continue_at(officer: Officer, member: HsmMember, state: RotationState, environment: Environment) -> str:
-    """Continues a CA rotation at one member, and returns the reason for a failure, or "".
+    """Continues a CA rotation at one HSM node. Returns "" on success, or else the reason for the failure.
 
-    It sends the member a certificate from the new CA. The member then generates the cluster's new masking
-    (key-wrapping) keys, or passes them on to its peers.
+    The node is sent a certificate from the new CA. The node then generates the cluster's new masking (key-wrapping)
+    keys or, if it already has those keys, sends them to its peers.
     """
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)

@@ -1,7 +1,10 @@
-"""Finds each member's newest automatic backup, and merges them for a restore.
+"""Finds the newest automatic backup of each HSM node, and merges these backups for a restore.
 
-The records merge as they do between members, so it doesn't matter which member wrote last. Clocks never choose the
-records: if they contradict the choice, the officer must decide.
+Records are merged by the same rules as in replication, so it doesn't matter which node wrote its backup last.
+
+A backup's date can be wrong, so dates alone never decide which records are restored. For example, the backup with the
+latest date may use an older recovery key than another backup. The restore then stops, and the administrator must choose
+which nodes' backups to use.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -75,8 +78,8 @@ async def newest_backups(
 def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
     """Returns the backups that are encrypted to the same recovery key as the newest backup, `found[0]`.
 
-    Raises `BackupInvalid` if a backup with an earlier date has a newer recovery key, because the dates are then
-    unreliable.
+    Raises `BackupInvalid` if an earlier-dated backup uses a newer recovery key than `found[0]`. That would show that
+    the backups' dates are unreliable.
     """
     newest = found[0].file.header
     for other in found:
@@ -90,14 +93,14 @@ def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
 def merge_backups(
     found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup], *, are_chosen: bool = False
 ) -> tuple[OpenBackup, list[str]]:
-    """Merges the newest backups of the HSM nodes into one, and returns it with the names of the backups used.
+    """Merges the newest backups of the HSM nodes. Returns the merged backup and the names of the backups used.
 
-    Two kinds of backup are left out. One is the backups of removed nodes, unless the officer has chosen the nodes
-    explicitly (`are_chosen`). The other is backups that predate an earlier restore, because they could repeat a
-    deletion which that restore undid.
+    Backups of removed nodes are normally skipped. They are included if the administrator has named the nodes to restore
+    from (`are_chosen`). If the cluster was restored before, backups from before that restore are always skipped,
+    because they could delete a recovered key again.
 
-    Raises `BackupInvalid` if a key or revocation exists only in a backup that is left out. That loss is tolerated only
-    if the officer removed the backup's node outright, without letting it keep its keys, and hasn't chosen the nodes.
+    Raises `BackupInvalid` if a key or revocation exists only in a skipped backup. There is one exception, which applies
+    only if `are_chosen` is false: the backup's node was removed with an order to destroy its keys.
     """
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]
@@ -126,9 +129,11 @@ def merge_backups(
 
 
 def _check_redundant(backup: FoundBackup, opened: OpenBackup | None, merged: MemberRecords) -> None:
-    """Raises `BackupInvalid` unless `merged` has every key and update of a backup that the restore would leave out.
+    """Checks that a restore loses nothing by skipping `backup`, whose decrypted content is `opened`.
 
-    `opened` is None if the backup is encrypted to an earlier recovery key, so that it can't be compared.
+    Raises `BackupInvalid` if `backup` has a key or update that is missing from `merged`, the records to be restored.
+    Also raises if `opened` is None, which means that `backup` is encrypted to an earlier recovery key and can't be
+    checked.
     """
     give_up = "To restore without it, name only the other members with --member"
     if opened is None:

@@ -1,6 +1,7 @@
 """Checks whether a member that was removed while unreachable (suspended) has keys that the cluster lacks.
 
-Unless the officer forces it, such a member erases its keys only if they have another copy (design.md, rule H4).
+Such a member erases its keys only if every key has a copy elsewhere, or if the administrator forces the erasure
+(design.md, rule H4).
 """
 
 from collections.abc import Callable, Sequence
@@ -33,9 +34,10 @@ async def compare_suspended(
 ) -> str:
     """Reports the keys and updates that a removed member has and the remaining members lack.
 
-    Returns the reason why it mustn't erase its keys yet, or "".
+    Returns "" if the removed member (`suspended`) can safely erase its keys, and otherwise the reason why not.
 
-    With `keeps_keys`, the survivors fetch the keys first. Raises `LinkLost`, `HsmRefusal` or `ApprovalFailed`.
+    With `keeps_keys`, the remaining members (`survivors`) first copy the missing keys. Raises `LinkLost`, `HsmRefusal`
+    or `ApprovalFailed`.
     """
     source = MemberRecords()
     async with connect(suspended) as link:
@@ -75,11 +77,13 @@ def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]
 
 
 def _subject(record: Fact) -> Fact:
-    """Returns the record to name when telling the officer that one HSM node has `record` and another lacks it.
+    """Returns `record` in the form in which a report of differences between two HSM nodes should list it.
 
-    Usually that is `record` itself. But a restriction, a separate record that revokes some access, is returned under
-    the kind and name of the record that gave the access. Restrictions must be reported because the other node may have
-    a higher version of the record that gave the access, so that only the restriction shows the difference.
+    Most records are returned unchanged. A restriction record, which revokes some access, is relabelled with the kind
+    and name of the record that it restricts. The report then names the affected key or user.
+
+    Restrictions are reported because they can be the only sign that a node has missed a revocation. That node may even
+    have a higher version of the restricted record.
     """
     if not is_restriction(record):
         return record

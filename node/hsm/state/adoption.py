@@ -53,13 +53,15 @@ def adoption(
 ) -> StoreUpdate:
     """Returns the database update that switches this member to the newest CA in `chain`.
 
-    `records` has the officer's records, such as the member list, signed by the new CA. They replace those that the old
-    CA signed. Some records are *set aside*, which means kept without effect until the officer reviews them: membership
-    changes that the new list lacks, and records signed by members that it lacks. If this member missed the rotation, so
-    are all records that the peer `source` doesn't have.
+    `records` holds the administrator's records, such as the member list, signed by the new CA. These replace the
+    records that the old CA signed.
 
-    A record that is set aside may have replaced one that restricts access, so the same update stores the peer's
-    versions. Raises `RecordRefused`.
+    Some local records are quarantined (*set aside*) until the administrator reviews them. This applies to membership
+    changes missing from the new member list, and to records signed by unlisted members. If this member missed the
+    rotation, it also applies to every record that the peer `source` lacks.
+
+    A quarantined record may have overwritten a version that restricted access. So the update also stores the peer's
+    version of such a record. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -130,9 +132,10 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether an attacker with the old CA may have caused a record, so that it must be quarantined.
+    """Whether a record must be quarantined after a CA rotation, because it may come from an attacker with the old CA.
 
-    That is so if this member missed the CA rotation, and the peer that told it (`source`) doesn't have the same record.
+    A record is suspect if two conditions hold: this HSM node missed the rotation, and the peer `source` has no
+    identical record. `source` is the peer that reported the rotation.
     """
     # Rule H3: the record's age doesn't count. If records from before the rotation's time were kept:
     #   1. The officer, whose clock is two hours fast, rotates while C is cut off.
@@ -150,10 +153,10 @@ def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
 
 
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
-    """Raises `RecordRefused` unless the peer that sent a CA rotation's `records` is still a member under the new CA.
+    """Checks the peer that has reported a CA rotation. Raises `RecordRefused` if the peer is no longer a member.
 
-    Removed members learn of a rotation too, but must not pass it on. A receiver that missed the rotation quarantines
-    every record that the sender lacks, so a removed sender could choose which records survive.
+    A node that missed a rotation quarantines every record that the reporting peer lacks. If a removed node could report
+    the rotation, that node could choose which records survive.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)
@@ -183,7 +186,10 @@ class AdoptionLock:
 
     @asynccontextmanager
     async def merging(self) -> AsyncIterator[None]:
-        """Delays any switch to a new CA until the block has merged its records. Any number can run concurrently."""
+        """Holds the lock in shared mode while the `with` block merges replicated records.
+
+        Several merges can run concurrently. A switch to a new CA waits until they have finished.
+        """
         async with self._exclusive:
             self._merges += 1
         try:
@@ -195,7 +201,10 @@ class AdoptionLock:
 
     @contextmanager
     def connection(self) -> Iterator[trio.CancelScope]:
-        """Runs the block that serves a connection, and cancels it if the member finds that it missed a CA rotation."""
+        """Wraps the code that serves one connection, so that the code can be cancelled.
+
+        It is cancelled when this HSM node discovers that it has missed a CA rotation.
+        """
         with trio.CancelScope() as scope:
             if self._is_discarding:
                 scope.cancel()
@@ -207,10 +216,10 @@ class AdoptionLock:
 
     @asynccontextmanager
     async def adopting(self, *, is_discarding: bool) -> AsyncIterator[None]:
-        """Holds the lock for a switch to a new CA, after waiting for running merges of records.
+        """Holds the lock exclusively while this HSM node switches to a new CA. Waits for running record merges first.
 
-        `is_discarding` says that this member missed the rotation, and cancels all connections that it serves. The block
-        is shielded from cancellation, because the caller may be serving one of them.
+        Pass `is_discarding` if the node missed the CA rotation. The tasks that serve the node's connections are then
+        cancelled. The caller may be one of those tasks, so the `with` block is shielded from cancellation.
         """
         with trio.CancelScope(shield=True):
             async with self._exclusive:

@@ -94,7 +94,7 @@ def recorded_certificate(record: Fact) -> ClientCertificate | None:
 def revocation_of(name: str, lookup: Lookup) -> RevocationFact:
     """Returns the record that revokes all certificates issued to the client `name` up to a certain time.
 
-    If there is none, it returns one whose fields are 0, which revokes nothing.
+    If the client has no such record, returns a placeholder with all fields 0, which revokes nothing.
     """
     record = lookup(FactKind.REVOCATION, name.encode())
     return RevocationFact(0) if record is None else content_of(record, RevocationFact)

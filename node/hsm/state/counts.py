@@ -23,8 +23,8 @@ _CONTENTS: Final = {
 class ObjectCounts:
     """Counts a member's objects by kind.
 
-    The counts are cached until a record is stored, because counting visits every record, and a region can ask at any
-    rate.
+    The counts are cached until the next write, because counting visits every record and KMS regions may request the
+    counts arbitrarily often.
     """
 
     def __init__(self, state: ReplicatedState) -> None:

@@ -1,7 +1,8 @@
-"""When a revocation or deletion may be reported as done, and when a member may have missed one.
+"""Decides whether a revocation or deletion is durable, and whether an HSM node may have missed such an update.
 
-A revocation takes effect at every member that it reaches, and is never rolled back. But if all of those members are
-lost, the revoked user or key works again at the others. So every interface reports success only once `is_durable`.
+A revocation takes effect at each node on arrival, and is never rolled back. But if all nodes with the revocation are
+lost, the revoked user or key still works at the remaining nodes. So clients are told of success only once enough nodes
+have stored the revocation (`is_durable`).
 """
 
 from collections.abc import Collection, Mapping
@@ -43,9 +44,11 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
     """Whether this HSM node may have missed an acknowledged revocation, given that it can't reach the nodes `unheard`.
 
-    A revocation is acknowledged once two AZs have stored it, so the result is true if `unheard` spans two AZs. It is
-    also true if this node's side of the partition is too small to acknowledge a revocation. The officer may have
-    removed the nodes on this side as lost, after which the other side acknowledges revocations without them.
+    A revocation is acknowledged once two AZs have stored it. So the result is true if `unheard` spans two AZs.
+
+    The result is also true if this node and its reachable peers are too few to acknowledge a revocation themselves. The
+    administrator may have presumed such a small group lost and removed it. The nodes in `unheard` could then
+    acknowledge revocations alone.
     """
     heard = [node for node in azs if node not in unheard]
     return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
@@ -54,9 +57,9 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
     """Returns the reason why a CA rotation can't proceed while members in these AZs are absent, or "".
 
-    The absent members must all be in one AZ. A member that missed a rotation later undoes the updates that the rotated
-    members lack. An update is acknowledged once two AZs have it, so absent members in two AZs could end up undoing an
-    acknowledged update.
+    All absent members must be in the same AZ. When an absent member returns, it undoes any updates that only absent
+    members have. An update is acknowledged once two AZs have stored it. So with absent members in two AZs, an
+    acknowledged update could be undone.
     """
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""

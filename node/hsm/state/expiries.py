@@ -23,7 +23,11 @@ REFUSED: Final = 0
 
 
 def effective_expiry_s(certificate: bytes, chain: CaChain) -> int:
-    """Returns when a client certificate stops working: at its expiry, its CA's, or a rotation's renewal deadline."""
+    """Returns the time at which a client certificate stops working.
+
+    This is the earliest of the certificate's expiry, the issuing CA's expiry, and any renewal deadline set by a CA
+    rotation.
+    """
     issuer = chain.issuer_of(certificate)
     if issuer is None:
         return REFUSED
@@ -36,7 +40,7 @@ def effective_expiry_s(certificate: bytes, chain: CaChain) -> int:
 
 
 class ClientExpiries:
-    """Finds when the first certificate of each kind of client stops working, for `hsm status` and the metrics.
+    """Finds the earliest certificate expiry for each kind of client, for `hsm status` and the metrics.
 
     An expired certificate is included until it is revoked. Otherwise the expiry alert would clear at the very moment
     that the client stops working.
@@ -51,8 +55,8 @@ class ClientExpiries:
     async def earliest(self, users: Iterable[UserStatus]) -> dict[str, int]:
         """Returns the earliest certificate expiry for each kind of client, in seconds since 1970.
 
-        The HSM cluster doesn't store the certificates of KMS regions. Their expiries come from `users`, the status of
-        the HSM users as which the regions are logged in.
+        The HSM cluster doesn't store the client certificates of KMS regions. But a region logs in as an HSM user, so
+        the expiry of a region's certificate is taken from that user's status in `users`.
         """
         if self._place != (place := self._state.store.last_place):
             self._recorded, self._place = await self._read_recorded(), place

@@ -1,7 +1,7 @@
-"""Manages the cluster's key materials in this node's token.
+"""Manages the key material of custom key stores' keys in this HSM node's token.
 
-One key name can have several materials, one for each member that generated it (`FactKind.KEY`). Each material has its
-own name in the token.
+Several nodes can each generate material for the same key, so a key can have several versions of material
+(`FactKind.KEY`). The token stores each version under a separate name.
 """
 
 from typing import Final
@@ -43,7 +43,10 @@ class KeyMaterialStore:
         return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
 
     async def take(self, record: Fact) -> None:
-        """Imports a replicated record's wrapped key into the token, and checks it on the record's test ciphertext."""
+        """Imports a replicated record's wrapped key into the token, and verifies the key with a test ciphertext.
+
+        The test ciphertext is part of the record.
+        """
         material, content = material_name(record), content_of(record, KeyFact)
         await self._put(material, content.wrapped)
         try:

@@ -3,7 +3,8 @@
 Writes use group commit: entries that arrive while the disk is busy share the next sync. While the disk fails or hangs,
 no result is released, and the entries are retried in a new file until the write succeeds.
 
-When the files exceed their size limit, the oldest are deleted. The hash chain (`log_files.py`) continues across that.
+When the log exceeds its size limit, the oldest files are deleted. The hash chain that links the entries
+(`log_files.py`) isn't restarted by such a deletion.
 """
 
 from collections import Counter

@@ -1,8 +1,10 @@
 """Distributes new masking keys, under which the cluster wraps other keys for replication, to existing members.
 
-New masking keys arise when crypto users' keys are enabled, and in a rotation. One member generates them and pushes them
-to each other member, encrypted to a single-use public key from the receiver's token. A member can't request them. If it
-could, stealing a member's TLS identity key, without its token, would be enough to get the masking keys.
+New masking keys are needed when crypto users' keys are first enabled, and in a CA rotation. One member generates the
+masking keys and pushes them to each peer, encrypted to a single-use public key from the peer's token.
+
+There is deliberately no request for fetching masking keys. With such a request, an attacker would need only a member's
+TLS key to get them, and no access to a token.
 """
 
 from collections.abc import Collection, Mapping
@@ -43,10 +45,10 @@ class MaskingKeys:
         self._spreading = trio.Lock()
 
     async def require(self, purpose: Purpose = Purpose.APPLICATIONS) -> None:
-        """Raises `HsmRefusal` unless crypto users, and their keys of the category `purpose`, are enabled on this node.
+        """Checks that this HSM node can hold crypto users' keys of the category `purpose`. Raises `HsmRefusal` if not.
 
-        That requires recent enough releases in the cluster, and the masking (key-wrapping) key for that category in the
-        token.
+        The cluster's nodes must run a recent enough release, and this node's token must have the masking (key-wrapping)
+        key for that category.
         """
         feature, version = _FEATURES[purpose]
         await require_version(self._sharing, self._others, feature, version=version)
@@ -59,9 +61,10 @@ class MaskingKeys:
         await self.require(purpose)
 
     async def enable(self) -> Spread:
-        """Enables crypto users' keys, by giving all members the masking keys that wrap those keys for replication.
+        """Turns on support for crypto users' keys, by distributing the necessary masking keys to all HSM nodes.
 
-        The masking key for HMAC keys is included only if the members' releases support such keys.
+        Masking keys wrap other keys for replication. The masking key for HMAC keys is included only if the nodes'
+        releases support HMAC keys.
         """
         if self._token.masking_generation < self._sharing.chain.generation:
             raise HsmRefusal(HsmCode.NOT_ENABLED, UNFINISHED_TEXT)
@@ -77,9 +80,10 @@ class MaskingKeys:
     async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
         """Sends this member's masking (key-wrapping) keys to its peers, and returns the peers that still lack any.
 
-        If this member lacks some of the keys in `wanted`, it first generates them. It raises `HsmRefusal` instead if
-        another member has those keys, or is the one to generate them. The generating member is chosen from `generators`
-        by a fixed rule, so all members must pass the same list.
+        If keys in `wanted` don't exist yet, exactly one member may generate them. That member is chosen from
+        `generators` by a fixed rule, so all members must pass the same list. If this member is chosen, it generates the
+        keys before sending. Raises `HsmRefusal` if this member lacks a wanted key and may not generate it, for example
+        because a peer already has the key.
         """
         async with self._spreading:
             states = await self._others.ask(ReadMaskingState(), MaskingState, timeout_s=TRANSFER_S_MAX)
@@ -143,8 +147,8 @@ class MaskingKeys:
 def ids_in(state: MaskingState) -> set[MaskingKeyId]:
     """Returns the ids of the masking (key-wrapping) keys that a member reports having.
 
-    Version 2 of the HSM link protocol sends no ids, so they are then inferred from whether application keys are
-    enabled.
+    Older members (link protocol version 2) report only whether crypto users' keys are enabled. For those members, the
+    ids are inferred from that flag.
     """
     ids = {MaskingKeyId(generation, Purpose(name)) for generation, name in state.keys if name in list(Purpose)}
     return ids or {FIRST_MASKING_KEY, *([MaskingKeyId(0, Purpose.APPLICATIONS)] if state.is_enabled else [])}

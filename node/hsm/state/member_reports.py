@@ -1,7 +1,7 @@
 """The record in which each member publishes its version of the HSM link protocol.
 
-From it, the other members know which features that member enforces, even while it is down. The record is of kind
-`OBJECT`, so members with protocol version 1 store it without parsing it.
+The record tells peers which features a member enforces, even while that member is down. The record uses the generic
+kind `OBJECT`, which even members with protocol version 1 can store without parsing.
 """
 
 from typing import Final
@@ -42,8 +42,8 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
     """Signs, but doesn't store, a record that revokes a permission, such as access to a shared key.
 
-    The record is returned in a list, which is empty if any member may run a release that predates such records. That
-    member couldn't cancel the record, and so could never grant the permission again.
+    Normally returns a list with that one record. Returns an empty list if any HSM node may be too old to understand
+    such records. An old node couldn't cancel the revocation, and so could never grant the permission again.
     """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
@@ -72,8 +72,8 @@ async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerCon
 async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str, *, version: int) -> None:
     """Raises `HsmRefusal` unless every member supports at least this version of the HSM link protocol.
 
-    Call it before storing a record that older members can't decode. If one is stored already, the check is skipped,
-    because replication to older members has then stopped anyway.
+    Call this before storing a record that older members can't decode, because such a record stops replication to them.
+    If the database already has such a record, a further one does no more harm, and the check is skipped.
     """
     if sharing.store.link_version >= version:
         return

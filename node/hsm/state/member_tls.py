@@ -14,8 +14,8 @@ from keycluster.node.identity.pki import expiry_of, public_key_of
 class MemberTls:
     """Provides the TLS certificate and chain that this member presents.
 
-    It uses the newer of two certificates: the one in the node's sealed secrets file, and any that a CA rotation
-    installed.
+    The member can have two certificates: one in its encrypted secrets file, and one installed by a CA rotation. The
+    newer certificate is used.
     """
 
     def __init__(self, state: ReplicatedState, sealed: TlsIdentity) -> None:
@@ -34,7 +34,8 @@ class MemberTls:
     def kmip_identity(self, now_s: int) -> TlsIdentity:
         """Returns the member's certificate and chain for the KMIP port.
 
-        The chain leaves out the CAs whose clients are no longer accepted, because Java rejects chains of more than ten.
+        The chain grows with each CA rotation, and Java clients reject chains of more than ten certificates. So a
+        retired CA is left out once the client certificates that it issued are no longer accepted.
         """
         identity, chain = self.identity(), self._state.chain
         expired = sum(chain.renew_by_s(generation) <= now_s for generation in range(len(identity.chain)))
@@ -48,18 +49,19 @@ class MemberTls:
         return max(sealed, record.content, key=lambda certificate: (self._issuer(certificate), expiry_of(certificate)))
 
     def _issuer(self, certificate: bytes) -> int:
-        """Returns the position, among the tenant's CAs, of the one that issued a certificate.
+        """Returns the position of a certificate's issuer in the list of the tenant's CAs, oldest first.
 
-        An unknown issuer counts as newer than all known CAs. It occurs if `hsm renew` issued the certificate after a CA
-        rotation that this member hasn't learnt of yet.
+        An unknown issuer counts as newer than all known CAs. The issuer can be unknown if this HSM node missed a CA
+        rotation, and `hsm renew` then gave the node a certificate from the new CA.
         """
         issuer = self._state.chain.issuer_of(certificate)
         return self._state.chain.generation + 1 if issuer is None else issuer
 
     async def install(self, certificate: bytes) -> None:
-        """Stores this HSM node's new TLS certificate after a CA rotation, unless it has one from the current CA.
+        """Stores this HSM node's new TLS certificate after a CA rotation.
 
-        Raises `HsmRefusal` if the certificate isn't from the current CA, or isn't for this node's key.
+        Does nothing if the node already has a certificate from the current CA. Raises `HsmRefusal` if `certificate`
+        isn't from the current CA, or isn't for this node's key.
         """
         chain = self._state.chain
         is_current = chain.issuer_of(certificate) == chain.generation

@@ -1,9 +1,10 @@
-"""The replicated application keys and certificates on this member.
+"""Stores this HSM node's replicas of crypto users' keys and certificates.
 
-As with tenant keys, a key is imported into the token before its record is written, and removed after its tombstone is.
+A new key is first imported into the token, and then recorded in the database. A deletion first writes a tombstone to
+the database, and then removes the key from the token. Custom key stores' keys follow the same order.
 
-An object is visible only once it has an `OBJECT_ATTRIBUTES` record, which its creator writes after a second AZ has
-stored the object. So any member may serve every object that is visible to it.
+Clients see an object only once it has an `OBJECT_ATTRIBUTES` record. The creating node writes that record after a
+second AZ has stored the object. So every visible object is already durable, and any node may serve it.
 """
 
 from collections import defaultdict
@@ -63,10 +64,10 @@ def owner_of(content: ObjectFact) -> Account:
 
 
 def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
-    """Merges two versions of the labels and id under which a user sees a shared key, keeping those that agree.
+    """Merges two versions of the PKCS #11 labels and id that a user sees on a shared key.
 
-    A label or id that differs is replaced by `key`, the key's unique name. Differing labels of its public key and
-    certificates are dropped.
+    Values that are equal in both versions are kept. If the key's label or id differs, the key's unique name (`key`) is
+    used instead. If the label of the public key or of a certificate differs, that label is dropped.
     """
     labelled = {(each.name, each.label) for each in other.certificates}
     return SharedNames(
@@ -106,7 +107,7 @@ class ApplicationObjects:
         self.reindex()
 
     def reindex(self) -> None:
-        """Rebuilds the index from the store, after records were erased there."""
+        """Rebuilds the in-memory index of objects from the database. Call this after erasing database records."""
         for index in (self.by_name, self.owned, self.shared):
             index.clear()
         self.revision += 1
@@ -171,7 +172,7 @@ class ApplicationObjects:
         return postponed
 
     async def remove_unrecorded(self, names: Sequence[bytes]) -> None:
-        """Deletes each of the named keys from the HSM's token, unless this node's database has a record of the key.
+        """Deletes orphaned keys from the HSM's token: the keys in `names` that have no record in this node's database.
 
         Raises `TokenError`.
         """
@@ -197,12 +198,14 @@ class ApplicationObjects:
             self._index(record)
 
     def _without_lost_names(self, record: Fact) -> Fact:
-        """Merges a received record of a shared key with the stored one, so that the key regains no label or id.
+        """Resolves a conflict between a received and a stored record of the labels and id that a shared key shows.
 
-        A key that is shared with a user permanently gives up its PKCS #11 label or id if another of that user's objects
-        takes the same value. During a partition, one member may record that for the label and another for the id, and
-        only one of the two records would win. So if they differ, this returns a newer version with only the values that
-        both have. Any other record is returned unchanged.
+        If a shared key's PKCS #11 label or id clashes with another object of the receiving user, the key must lose that
+        value permanently. During a partition, one HSM node may record the loss of the label, and another node the loss
+        of the id. Keeping either record alone would bring a lost value back.
+
+        So on a conflict, this returns a new version with only the values common to both records. Otherwise `record` is
+        returned unchanged.
         """
         known = self._store.get(record.kind, record.name)
         if record.kind is not FactKind.KEY_SHARE or known is None:

@@ -3,11 +3,11 @@
 Each member connects to every other. It pushes new records immediately, and polls every few seconds for any that it
 missed (anti-entropy), so every update reaches all running members even if messages are lost.
 
-After a start, a member serves only once it has caught up from at least one other member and has tried all of them. If
-none responds it waits, because it might otherwise accept a locked user or use a deleted key. If the others are
-permanently lost, the officer removes them and it serves alone.
+After a start, a member tries to contact all its peers, and serves only once it has caught up from at least one. With
+stale data, the member might accept a locked user or use a deleted key. If all peers are permanently lost, the
+administrator removes them, and the member then serves alone.
 
-A running member that loses its peers keeps serving, unless the tenant has limited that with `cut_off_seconds`.
+A running member keeps serving after losing contact with its peers. The setting `cut_off_seconds` can limit how long.
 """
 
 import math
@@ -106,7 +106,10 @@ class PeerConnections:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node may lack a revocation that was acknowledged more than `cut_off_s` ago."""
+        """Whether this HSM node has been out of contact with too many peers for more than `cut_off_s` seconds.
+
+        If so, the node may have missed a revocation that the cluster has acknowledged.
+        """
         if self.cut_off_s == math.inf:
             return False
         azs = self._sharing.azs()
@@ -143,10 +146,12 @@ class PeerConnections:
         return next((reason for node, reason in self._lacking.items() if node in others), "")
 
     async def may_lack_objects(self) -> bool:
-        """Whether this member may lack a key that was successfully created elsewhere. Call it before listing keys.
+        """Whether this HSM node may lack a key that was successfully created elsewhere. Call this before listing keys.
 
-        That is so if its token failed to import a key, or if members in two AZs are unreachable. If any member is
-        unreachable, it first polls the others, which may have copies of that member's new keys.
+        The result is true if this node's token failed to import a key. It is also true if nodes in two AZs are
+        unreachable, because those nodes could hold both copies of a new key.
+
+        If any node is unreachable, the reachable nodes are polled first, since they may have copies of its new keys.
         """
         # Rule H5. If such a member reported a key as absent:
         #   1. A program creates its key at A and B, while C is cut off or lacks the masking keys.
@@ -159,7 +164,10 @@ class PeerConnections:
         return bool(self.lacking) or len(unreached_azs) >= AZS_MIN
 
     def note_lacking(self, node: NodeId, reason: str) -> None:
-        """Notes that the token couldn't import a key. It is retried at the next poll of that member."""
+        """Notes that the local token couldn't import a key from the peer `node`.
+
+        The import is retried at the next poll of that peer.
+        """
         self._lacking[node] = reason
 
     def has_dialled(self, node: NodeId) -> None:
@@ -172,9 +180,9 @@ class PeerConnections:
             pause.cancel()
 
     async def require_current(self, outcome: str) -> None:
-        """Polls the other members until this one has every update that was acknowledged before the call.
+        """Polls the peers until this HSM node has every update that was acknowledged before the call.
 
-        If it can't, it raises `HsmRefusal` with a message that begins with `outcome`.
+        Raises `HsmRefusal` if too few peers respond. The error message begins with `outcome`.
         """
         began = trio.current_time()
         self.poll_now()
@@ -193,7 +201,7 @@ class PeerConnections:
             await trio.sleep(CATCH_UP_CHECK_S)
 
     async def catch_up_with(self, nodes: Collection[NodeId], *, timeout_s: float = math.inf) -> set[NodeId]:
-        """Fetches new records from the other members. Returns those of `nodes` from which that succeeded in time."""
+        """Fetches new records from the peers. Returns the peers in `nodes` whose records arrived within `timeout_s`."""
         began = trio.current_time()
         self.poll_now()
 
@@ -206,7 +214,10 @@ class PeerConnections:
         return polled()
 
     async def until_ca(self, ca_id: bytes) -> None:
-        """If a peer has named a CA that this node doesn't know, polls for the CA rotation and briefly waits for it."""
+        """Waits briefly until this HSM node knows the CA with the id `ca_id`, which a peer has mentioned.
+
+        If the CA is unknown, the peers are polled for the CA rotation that introduced it.
+        """
         if ca_id not in self._sharing.chain.ids:
             self.poll_now()
         with trio.move_on_after(ROTATION_S_MAX):
@@ -356,9 +367,9 @@ class PeerConnections:
     async def _adopt(self, member: HsmMember, link: HsmLink, response: Facts) -> None:
         """Switches this node to the newer CA that a peer's response has revealed.
 
-        If this node missed that rotation, an attacker with the old CA may have sent it commands since. So it
-        quarantines (sets aside) the records that the peer lacks, and serves again only once it has caught up. Raises
-        `LinkLost` or `HsmRefusal`.
+        If this node missed the CA rotation, it may have accepted commands from an attacker with the old CA. The node
+        therefore quarantines (sets aside) the records that the peer lacks, and stops serving until it has caught up.
+        Raises `LinkLost` or `HsmRefusal`.
         """
         sharing, records, source = self._sharing, [*response.rotations, *response.members], None
         try:
@@ -377,9 +388,10 @@ class PeerConnections:
             raise HsmRefusal(HsmCode.INVALID, str(refusal)) from None
 
     async def _erase_if_copied(self, link: HsmLink) -> None:
-        """Erases this removed node's keys if the peer has all its keys and updates.
+        """Erases the keys of this HSM node, which has been removed from the cluster, if nothing would be lost.
 
-        Raises `LinkLost` or `HsmRefusal`.
+        The peer behind `link` must first confirm having a copy of each key and update. Raises `LinkLost` or
+        `HsmRefusal`.
         """
         if undecided_updates(self._sharing):
             return

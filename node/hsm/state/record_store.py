@@ -76,7 +76,7 @@ class LocalKeyState(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class StoreUpdate:
-    """The updates of one synced transaction."""
+    """The writes of one database transaction, which are synced to disk together."""
 
     records: Sequence[Fact] = ()
     erased: Sequence[RecordId] = ()
@@ -223,7 +223,10 @@ class RecordStore:
             self.database.checkpoint()
 
     def _rows_of(self, change: StoreUpdate) -> Iterator[tuple[_Table, bytes, Any]]:
-        """Yields the table, key and value of each row to write, with None for a deletion. The last value counts."""
+        """Yields the table, key and value of each database row that `change` writes. The value None means a deletion.
+
+        If a row is yielded more than once, the last value applies.
+        """
         for place, record in enumerate(change.records, self.last_place + 1):
             yield _Table.FACTS, _row_name((record.kind, record.name)), (place, record)
         for name in change.erased:
@@ -244,7 +247,7 @@ class RecordStore:
             yield _Table.SET_ASIDE, _row_name(name), None
 
     def remember(self, change: StoreUpdate) -> None:
-        """Applies a change that `write` has committed to the in-memory copy."""
+        """Applies `change` to the in-memory copy of the database. Call this after `write` has committed `change`."""
         for place, record in enumerate(change.records, self.last_place + 1):
             self._index(place, record)
         for name in change.erased:
@@ -304,7 +307,7 @@ class RecordStore:
 
 
 def _material(key: Fact) -> tuple[bytes, bytes]:
-    """Returns a value that is equal for all records of the same key material, whichever members have signed them."""
+    """Returns a value that identifies the key material in a record, regardless of which HSM node signed the record."""
     return key.name[:KEY_NAME_BYTES], key.content
 
 

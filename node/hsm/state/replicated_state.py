@@ -1,13 +1,13 @@
 """The state that this HSM node replicates with the cluster's other members, as signed records (`Fact`).
 
-A received record is verified, then its key (if any) is imported into the token, and then it is written to disk. So
-every record on disk is usable, and a crash in between has no effect. Deletion goes in the reverse order; at startup,
-keys whose records were deleted are removed from the token.
+A received record is first verified. Then any key in the record is imported into the token, and finally the record is
+written to disk. So every record on disk is usable, and a crash between the steps has no effect. A deletion is first
+written to disk, and then applied to the token. Startup completes any interrupted deletions.
 
-A key becomes usable once it is on disk in two AZs. The member that creates it stores it before sending it to others.
+A key becomes usable once it is on disk in two AZs. The creating member stores the key locally before replicating it.
 
-A new KMIP object is *withheld* until a member in another AZ has it: clients can't see it, and it is sent only to other
-AZs. So any member may serve every object that it has and isn't withholding.
+A new KMIP object is *withheld* until a member in another AZ has a copy. A withheld object is hidden from clients, and
+is replicated only to other AZs. So every other stored object is known to be in two AZs, and is safe to serve.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -193,20 +193,22 @@ class ReplicatedState:
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether this member may still rely on the tenant's CA number `since`, and on that CA's key-wrapping keys.
+        """Whether this HSM node is still in the middle of rotating away from the tenant's CA number `since`.
 
-        It may if all later CA rotations are known to be unfinished. A rotation finishes only once every member that
-        took part has switched to the new key-wrapping (masking) keys. So the result is true if this member took part in
-        all of those rotations, and hasn't switched yet. A member that was absent from one can't tell, and gets False.
+        During that time, the node may still rely on the old CA and on the old key-wrapping (masking) keys.
+
+        The result is true if the node took part in every later CA rotation, but hasn't switched to newer masking keys
+        yet. Those rotations can't have finished, because a rotation waits for all participants to switch. A node that
+        missed a rotation can't know whether the rotation has finished, so the result is then false.
         """
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
         """Whether to accept replicated records from the peer `node`, which uses the CA with the id `ca_id`.
 
-        The current CA is always accepted. An older CA is accepted only if the rotation that replaces it is unfinished,
-        and both this node and the peer took part in that rotation. A peer that fails this test must quarantine its
-        unreplicated records when it switches to the current CA.
+        A peer with the current CA is always accepted. A peer with an older CA is accepted only during an unfinished CA
+        rotation in which both nodes take part. A rejected peer must switch to the current CA, and quarantine its
+        unreplicated records.
         """
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
@@ -215,11 +217,10 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """Whether this member may create keys, which it would wrap under its current masking (key-wrapping) keys.
+        """Whether this HSM node's masking keys, which wrap new keys for replication, are recent enough to create keys.
 
-        It may if it has switched to the masking keys from the latest rotation, or knows that this rotation is still in
-        progress. Once the rotation may have finished, the old masking keys must wrap no new key, because they may be
-        stolen.
+        The result is true if the node uses the masking keys from the latest rotation, or knows that the rotation is
+        still in progress. After a rotation, the old masking keys are treated as stolen and must not wrap new keys.
         """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
@@ -278,11 +279,13 @@ class ReplicatedState:
     # Merging records.
 
     async def learn(self, records: Sequence[Fact], *, sender: tuple[NodeId, bytes] | None = None) -> MergeResult:
-        """Verifies and stores new records. Member records go first, because the others are verified against them.
+        """Verifies and stores replicated records.
 
-        `sender` is the member that sent them, and the id of its CA. Raises `HsmRefusal` if that member missed a CA
-        rotation, so that its records can't be trusted. Raises `TokenError` if the records remove this member and it
-        fails to destroy its keys.
+        Membership records are processed first, because they hold the public keys that verify the other records.
+
+        `sender` identifies the sending HSM node and that node's CA. Raises `HsmRefusal` if the sender missed a CA
+        rotation and is therefore untrusted. If the records remove the local node from the cluster, the local node
+        destroys its keys, and a failure to do so raises `TokenError`.
         """
         async with self.adoption_lock.merging():
             if sender is not None and not self.trusts(*sender):
@@ -341,10 +344,10 @@ class ReplicatedState:
         return record
 
     async def release(self, records: Iterable[Fact]) -> None:
-        """Makes the new KMIP objects among `records` visible to clients. Call it once another member has a copy.
+        """Makes the new KMIP objects among `records` visible to clients. Call this once another HSM node has a copy.
 
-        Until then they were also hidden from the members in this AZ, whose replication cursors have moved past them. So
-        the records get new sequence numbers.
+        While the objects were hidden, peers in this node's AZ skipped them during replication. The records therefore
+        get new sequence numbers, so that those peers fetch them at the next poll.
         """
         withheld = [record for record in records if self.store.is_withheld(record)]
         if not withheld:
@@ -379,7 +382,7 @@ class ReplicatedState:
         return is_news(record, self.store.get)
 
     async def _keep(self, records: Sequence[Fact]) -> None:
-        """Writes records to disk. A key and its deletion must not be in the same call."""
+        """Writes records to disk. `records` must not contain both a key and the tombstone of that same key."""
         async with self._writing:
             news = [record for record in records if self._is_news(record)]  # Newer ones may have arrived while waiting.
             if not news:
@@ -434,8 +437,8 @@ class ReplicatedState:
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
         """Creates a key, unless one with this name exists or was deleted. Raises `TokenError`.
 
-        With `is_additional`, it adds a new version of key material to an existing key. A member generates at most one
-        version per key between two rotations of the masking keys.
+        With `is_additional`, a new version of key material is added to an existing key instead. Each HSM node can
+        generate only one version per key until the cluster's key-wrapping (masking) keys are next rotated.
         """
         async with self._changing_keys:
             name = key_record_name(key, self.me.node, self._token.masking_generation)
@@ -472,15 +475,16 @@ class ReplicatedState:
     async def note_copies(self, records: Iterable[Fact], az: str) -> None:
         """Notes that a member in `az` has the keys among `records` on disk.
 
-        Every member tracks which AZs have a key, because the member that created it may be lost.
+        Every member tracks which AZs have each key, so that this information survives the loss of the key's creator.
         """
         materials = [material_name(record) for record in records if record.kind is FactKind.KEY]
         await self.change_keys(materials, lambda _, old: replace(old, azs=tuple(sorted({*old.azs, az}))))
 
     def without_encryptions(self) -> list[bytes]:
-        """Lists the key materials for which this node hasn't been allotted any part of the limit on encryptions.
+        """Lists the key materials for which this HSM node has no quota of encryptions yet.
 
-        They were created before it joined, so it must ask the other members for some of their allotment.
+        AES-GCM limits the encryptions per key, and the nodes divide that limit when a key is created. A node that
+        joined later must ask its peers for part of their quotas.
         """
         spent = [material for material, state in self.store.keys.items() if not state.left and not state.used]
         return [material for material in spent if material not in self._decrypt_only]

@@ -6,8 +6,9 @@ Of two versions of a record only one survives. If a restriction were only a fiel
   3. The partition ends, and C's version replaces the restriction at all members.
 So the restriction also gets a record of its own, which overrides the field.
 
-Each member numbers its restrictions of one permission 1, 3, 5 and so on, as the versions of one record. A grant lifts
-number n by writing version n + 1, so it can't lift a restriction that it hasn't seen.
+The version number of a restriction record shows its state: odd means in force, and even means lifted. Each member has
+its own record for each permission. To lift the restriction with version n, a member writes version n + 1. A later
+restriction has a higher version still, so a member can lift only restrictions that it has seen.
 """
 
 import hashlib
@@ -36,7 +37,10 @@ class Permission(NamedTuple):
     """Tells one record's permissions apart: a KMIP attribute's name, or a crypto user's generation, for example."""
 
     def records(self, store: RecordStore) -> list[Fact]:
-        """Returns the latest record of each HSM node's revocation of this permission, even if since cancelled."""
+        """Returns the revocation records for this permission, including cancelled revocations.
+
+        There is at most one record from each HSM node.
+        """
         names = sorted(store.restrictions.get(_prefix(self), ())) if store.restrictions else ()
         return [record for name in names if (record := store.get(FactKind.OBJECT, name)) is not None]
 
@@ -48,7 +52,10 @@ class Permission(NamedTuple):
         return bool(self.in_force(store))
 
     def until_s(self, store: RecordStore) -> int | None:
-        """Returns the earliest time from which a revocation denies this permission, or None if it isn't revoked."""
+        """Returns the time at which this permission ends, or None if the permission isn't revoked.
+
+        If several revocations are in force, the earliest end time applies.
+        """
         return min((content_of(record, RestrictionFact).until_s for record in self.in_force(store)), default=None)
 
     def restriction(self, store: RecordStore, me: NodeId, sign: Callable[..., Fact], until_s: int = 0) -> Fact:
@@ -64,9 +71,10 @@ class Permission(NamedTuple):
 
 
 def restricted_name(record: Fact, kind: FactKind) -> bytes:
-    """Returns the name of the record whose permission `record` revokes or restores, such as access to a shared key.
+    """Returns the name of the record that a revocation applies to, such as the record that shares a key with a user.
 
-    Returns b"" if `record` does neither, or if its target isn't of this `kind`.
+    `record` can be a revocation or the cancellation of a revocation. Returns b"" for any other record, and if the
+    target record isn't of this `kind`.
     """
     restriction = content_of(record, RestrictionFact) if is_restriction(record) else None
     return restriction.name if restriction is not None and restriction.kind is kind else b""

@@ -1,7 +1,8 @@
 """Decides which client certificates from retired CAs a member still accepts.
 
-TLS trusts every CA that the cluster has had, so this check must precede each request. Whoever has a retired CA's key
-can issue any certificate, so only those count that the officer confirmed in the rotation.
+The TLS layer trusts every CA that the cluster has ever had, so this check must precede each request. An attacker with a
+retired CA's key could issue new certificates. So a certificate from a retired CA is accepted only if the administrator
+confirmed it during the CA rotation.
 """
 
 from functools import lru_cache
@@ -32,10 +33,11 @@ RETIRED_OFFICER: Final = (
 
 
 def check_issuer(certificate: bytes, state: ReplicatedState, *, now_s: int) -> None:
-    """Raises `HsmRefusal` if a client's certificate is from an unknown CA, or from a replaced one and has lapsed.
+    """Checks that the CA which issued a client's certificate is still acceptable. Raises `HsmRefusal` if not.
 
-    TLS must have verified the certificate already. A certificate from a replaced CA is accepted only if the officer
-    confirmed that client during the CA rotation, and any deadline for renewing the certificate hasn't passed.
+    TLS must have verified the certificate already. The current CA is accepted, and an unknown CA is rejected. A retired
+    CA is accepted only for clients that the administrator confirmed during the CA rotation, and only until any deadline
+    for renewing their certificates.
     """
     chain = state.chain
     issuer = chain.issuer_of(certificate)

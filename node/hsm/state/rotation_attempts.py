@@ -1,8 +1,10 @@
 """Blocks new members and other CA rotations while an attempted rotation may still take effect.
 
-A rotation replaces the list of members by the one that the officer confirmed. The member that begins it, its
-*coordinator*, may store it and then be unreachable for any length of time. So this is a two-phase commit: first all
-members that take part store a `ROTATION_ATTEMPT` record, and they admit nobody while that is open.
+A CA rotation installs a member list that the administrator confirmed in advance, so a node that joined later would be
+dropped. The member that begins the rotation (the *coordinator*) may commit it and then be unreachable indefinitely.
+
+Rotations therefore use two-phase commit. In the first phase, every participating member stores a `ROTATION_ATTEMPT`
+record. Those members refuse joins until the attempt is closed.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -81,7 +83,7 @@ class RotationAttempts:
     async def close_own(self) -> list[Fact]:
         """Marks this member's unfinished attempts to rotate the CA as ended.
 
-        Call it only while none is running, as at startup.
+        Call this only while the member isn't running a rotation, for example at startup.
         """
         with suppress(HsmRefusal):  # The disk is full. They stay open, which is safe.
             return await self._close([record for record in self._open() if record.origin == self._state.me.node])
@@ -90,7 +92,7 @@ class RotationAttempts:
     async def note_removal(self) -> None:
         """After a member's removal, tries to close the unfinished CA rotations that removed members had begun.
 
-        An unfinished attempt blocks new members from joining, so closing it now spares the next join that wait.
+        An unfinished rotation must be closed before a new member can join. Closing it now saves time at the next join.
         """
         state, coordinators = self._state, self.coordinators()
         if (

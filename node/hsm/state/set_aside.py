@@ -1,9 +1,11 @@
 """Manages the updates that a member has quarantined (set aside) after a CA rotation, because its peers lack them.
 
-An attacker with the old CA may have made these updates. But they may also be genuine, and reported as successful: the
-required second copy may have been on a removed member that still ran, or on one that joined unknown to the rotation. So
-new keys are neither served nor destroyed until the officer decides. Other updates are undone, and listed so that the
-officer can repeat them.
+An attacker with the old CA may have made these updates. But an update may also be genuine, and already acknowledged to
+a client. Its second replica may have been on a node outside the new member list: a removed node that was still running,
+or a newly joined node that the rotation overlooked.
+
+So quarantined keys are neither served nor destroyed until the administrator decides. Other updates are undone, and
+listed so that the administrator can repeat them.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -46,7 +48,8 @@ _UPDATES: Final = {
 def undecided_updates(state: ReplicatedState) -> list[str]:
     """Describes the updates that this member quarantined after a CA rotation, one line each, for the officer.
 
-    Undone membership changes come first, then the keys to keep or discard, and then the other undone updates.
+    The lines are in this order: membership changes that the rotation undid, keys that the officer must keep or discard,
+    and all other updates that the rotation undid.
     """
 
     def lookup(kind: FactKind, name: bytes) -> Fact | None:
@@ -82,10 +85,10 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 
 
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
-    """Keeps or destroys the keys that this member quarantined after a CA rotation, and forgets the undone updates.
+    """Keeps or destroys the keys that this HSM node quarantined after a CA rotation, according to `keep`.
 
-    Call it only once this member has caught up with its peers. Raises `HsmRefusal` if a key can't be kept at the
-    moment, or `TokenError`.
+    Quarantined updates other than keys are discarded. Call this only once the node has caught up with its peers. Raises
+    `HsmRefusal` if a key can't be stored at the moment, or `TokenError`.
     """
     unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
@@ -99,9 +102,10 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
 
 
 def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
-    """Returns those of `records` that hold keys which the store behind `lookup` lacks.
+    """Filters `records` down to the keys that are missing from the record store that `lookup` reads.
 
-    For KMIP keys it adds the separate records that restrict them, such as one that makes a key unextractable.
+    The result also includes the restriction records of those KMIP keys, such as a record that makes a key
+    unextractable.
     """
     keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}

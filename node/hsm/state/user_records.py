@@ -1,8 +1,9 @@
 """Reads a user's record, and applies the separately recorded deletions and password resets that override it.
 
-Of two concurrent versions of a user's record, the one with the later timestamp wins, so a member with a fast clock
-could undo a deletion or a reset. Each of those therefore also writes a *restriction* record, which no version of the
-user's record overrides (design.md, rule H1). A reset cancels the restrictions of the earlier resets that it knows of.
+If two versions of a user's record conflict, the later timestamp wins. An HSM node with a fast clock could therefore
+undo a deletion or a password reset. To prevent that, each deletion or reset also writes a separate *restriction*
+record, which overrides every version of the user's record (design.md, rule H1). A new reset cancels the restriction
+records of the earlier resets known to the node.
 """
 
 from typing import Final, TypeVar

@@ -176,7 +176,7 @@ class Token(Protocol):
     async def has_unrestricted_masking_key(self) -> bool:
         """Whether the token has a masking (key-wrapping) key that isn't limited to the key wrap mechanism.
 
-        Release 0.2.0 created such keys. Importing the key again with `take_masking_key` replaces it by a limited copy.
+        Release 0.2.0 created such keys. To add the limit, import the key again with `take_masking_key`.
         """
         ...
 
@@ -196,15 +196,15 @@ class Token(Protocol):
         ...
 
     async def take_masking_key(self, wrapped: bytes, *, generation_max: int = 0) -> None:
-        """Imports those of the cluster's masking keys, which wrap all replicated keys, that this token lacks.
+        """Imports the cluster's masking keys, which wrap all replicated keys. Keys already in the token are skipped.
 
-        They must be wrapped under the public key from `make_transport_key`. That key pair is then destroyed, even on
-        failure. Raises `KeyNotAccepted` if the keys can't be unwrapped, or the token has a different key with the same
-        id.
+        `wrapped` must be encrypted to the public key from `make_transport_key`. The transport key pair is then
+        destroyed, even on failure. Raises `KeyNotAccepted` if unwrapping fails, or if the token has a different key
+        with the same id.
 
-        Each rotation of the cluster's CA also creates a new, numbered generation of masking keys. `generation_max` is
-        the number of the CA that certified the sender, and keys with a higher number raise `KeyNotAccepted` too. This
-        check keeps a member from planting keys that it knows for a future rotation that is meant to lock it out.
+        Each CA rotation creates a new CA and new masking keys, with the next generation number. `generation_max` is the
+        generation of the sender's CA, and keys of a later generation also raise `KeyNotAccepted`. Otherwise a
+        compromised sender could plant known keys for a future rotation, and so keep access after that rotation.
         """
         ...
 
@@ -267,10 +267,10 @@ class Token(Protocol):
     async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
         """Converts a key that a user has wrapped for import to the form in which the cluster replicates keys.
 
-        The token unwraps it with the private half of `import_key`, and wraps it under a cluster-wide masking key,
-        without storing it.
+        The token unwraps the user's key with the private half of `import_key`, and rewraps the key under a cluster-wide
+        wrapping (masking) key. Nothing is stored.
 
-        Raises `KeyNotAccepted` if it can't be unwrapped, or doesn't match `key_type` and `public_key`.
+        Raises `KeyNotAccepted` if the key can't be unwrapped, or doesn't match `key_type` and `public_key`.
         """
         ...
 
@@ -292,9 +292,10 @@ class Token(Protocol):
     async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:
         """Performs a batch of operations with crypto users' keys, and returns one result for each, in order.
 
-        A failed operation's result is a `KeyMissing`, `CiphertextRefused`, `MechanismRefused` or `TokenFailed`. Like
-        `make_application_key`, it can be slow, but neither blocks the event loop nor delays the AES-GCM operations of
-        `use`.
+        A failed operation's result is a `KeyMissing`, `CiphertextRefused`, `MechanismRefused` or `TokenFailed`.
+
+        This method can be slow, as can `make_application_key`. Neither method blocks the event loop, or delays the
+        AES-GCM operations of the method `use`.
         """
         ...
 

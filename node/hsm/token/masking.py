@@ -2,8 +2,9 @@
 
 They are serialised for another token or for a backup (docs/internals/formats.md, "Masking keys").
 
-Each rotation adds a new set of masking keys, called a *generation*. A token wraps new keys under one generation. It
-keeps the earlier generations to unwrap older keys, which can't be extracted from the token to be wrapped again.
+Each rotation adds a new set of masking keys, called a *generation*. A token wraps new keys under one generation.
+Existing keys can't be extracted from the token to be rewrapped, so their wrapped copies stay under earlier generations.
+The token keeps those generations in order to unwrap such copies.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -54,9 +55,10 @@ PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
 
 
 def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
-    """Returns the ids of the masking (key-wrapping) keys that replace those in `held` in rotation number `generation`.
+    """Returns the ids of the new masking (key-wrapping) keys for rotation number `generation`.
 
-    An id consists of a rotation's number and a purpose, so the result has one id for each purpose in `held`.
+    An id is a pair: a rotation number, and the category of keys to wrap (the purpose). The result has one id for each
+    purpose among the existing ids in `held`.
     """
     return {MaskingKeyId(generation, id_.purpose) for id_ in held}
 
@@ -64,7 +66,8 @@ def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingK
 def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:
     """Serialises a set of masking (key-wrapping) keys, in plaintext or wrapped, as one byte string.
 
-    For compatibility it uses the format of release 0.3.0, unless the set has a key that this format can't express.
+    The older format of release 0.3.0 is used whenever it can represent all the keys, so that older nodes can read the
+    result.
     """
     for slots in _plain_layouts(names):
         if keys.keys() == set(slots):

@@ -67,7 +67,10 @@ def check_operation(key_type: KeyType, operation: Operation) -> None:
 
 
 def block_mode_problem(operation: Operation) -> str:
-    """Returns the reason why the input doesn't fit CBC or CTR, or "" if it does or the mechanism is neither."""
+    """Validates the input of an AES-CBC or AES-CTR operation, and returns a description of any problem.
+
+    Returns "" if the input is valid, and for all other mechanisms.
+    """
     mechanism, (blocks, rest) = operation.mechanism, divmod(len(operation.data), AES_BLOCK_BYTES)
     if mechanism not in CBC and mechanism not in CTR:
         return ""

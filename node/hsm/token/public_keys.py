@@ -31,7 +31,8 @@ _TEST_DIGEST: Final = b"keycluster/hsm/pairwise-test/1.."
 def names_algorithm(key_type: KeyType, der: bytes) -> bool:
     """Whether a SubjectPublicKeyInfo or PKCS #8 structure begins with the key type's algorithm identifier.
 
-    Check this before parsing untrusted keys: the library tests the primes of other algorithms while it holds the GIL.
+    Call this before parsing an untrusted key. For some unexpected algorithms, the `cryptography` library runs primality
+    tests while holding the GIL, which would stall the process.
     """
     return (_RSA_ENCRYPTION if key_type.is_rsa else _EC_PUBLIC_KEY) in der[:_HEAD_BYTES]
 

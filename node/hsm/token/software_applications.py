@@ -54,7 +54,10 @@ _key_file: msgspec.msgpack.Decoder[_KeyFile] = msgspec.msgpack.Decoder(_KeyFile)
 
 
 class SoftwareApplicationKeys:
-    """Implements the application key methods of `Token` for `SoftwareToken`, which holds the masking key."""
+    """The part of `SoftwareToken` that stores and uses crypto users' keys (application keys).
+
+    `SoftwareToken` itself holds the masking key, which wraps these keys for replication.
+    """
 
     def __init__(self, folder: Path, files: SealedFiles, *, entropy: Entropy, keys_max: int) -> None:
         self.names: set[bytes] = set()
@@ -106,8 +109,8 @@ class SoftwareApplicationKeys:
     async def take(self, name: bytes, key: MaskedKey, masking_keys: Callable[[], Sequence[bytes]]) -> None:
         """Unwraps a crypto user's key and stores it as `name`, unless that name exists.
 
-        `masking_keys` returns the keys to unwrap with. It is called under the write lock, so that an import which races
-        with erasing the token (`zeroise`) fails instead of leaving a key behind.
+        The callback `masking_keys` returns the unwrapping keys, and runs under the write lock. So if the token is
+        erased concurrently (`zeroise`), the import fails instead of leaving a key behind.
         """
         async with self._writing:
             if name in self.names:

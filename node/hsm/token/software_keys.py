@@ -162,7 +162,8 @@ def _decrypt_oaep(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operati
 def _decrypt_pkcs1(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) -> bytes:
     """Decrypts with RSA and PKCS #1 v1.5 padding.
 
-    From OpenSSL 3.2, which the library's wheels contain, bad padding gives pseudo-random bytes and no error.
+    Invalid padding gives pseudo-random bytes instead of an error (implicit rejection). That needs OpenSSL 3.2 or later,
+    which the wheels of `cryptography` include.
     """
     try:
         return key.decrypt(operation.data, padding.PKCS1v15())

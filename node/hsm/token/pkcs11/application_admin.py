@@ -185,7 +185,8 @@ class ApplicationKeyAdmin:
     def _masking_key_of(self, masked: MaskedKey) -> int:
         """Returns the handle of the masking (key-wrapping) key under which `masked` was wrapped.
 
-        Raises `KeyNotAccepted` if none unwraps it, or `TokenFailed` if the token has no masking key to try.
+        Raises `KeyNotAccepted` if no masking key can unwrap `masked`, or `TokenFailed` if the token has no masking key
+        to try.
         """
         family = Family.of(masked.key_type)
         error: TokenError = TokenFailed(NOT_ENABLED[family.purpose])

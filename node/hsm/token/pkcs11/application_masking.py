@@ -1,8 +1,11 @@
 """Manages the masking keys that wrap crypto users' keys for replication: one per key family (such as RSA) and rotation.
 
-A masking key can't be read, so it is recognised by a check value, its *witness*: a constant key wrapped under it. (The
-masking key for key stores is recognised by unwrapping an AES test key, which these can't do.) Its CKA_ID is the witness
-followed by an HMAC that shows that this node stored it (`objects.py`).
+A masking key's value can't be read, so the key is identified by a check value called the *witness*. The witness is the
+result of wrapping a constant key under the masking key. The masking key's CKA_ID holds the witness, followed by an HMAC
+which shows that this node stored the key (`objects.py`).
+
+Custom key stores have a separate masking key, which is identified by unwrapping an AES test key. The masking keys in
+this module can't unwrap that test key.
 """
 
 import hmac
@@ -30,8 +33,8 @@ def masking_key_label(family: Family, generation: int = 0) -> str:
 class ApplicationMaskingKeys:
     """Finds, verifies and stores the masking keys, which wrap crypto users' keys for replication.
 
-    One `MaskingKeyId` can cover several keys, one per key family (such as RSA or EC). They are used and replicated only
-    if the token has all of them.
+    One `MaskingKeyId` can identify a set of masking keys, with one key per key family (such as RSA or EC). An
+    incomplete set is neither used nor replicated.
     """
 
     def __init__(self, token: OpenToken) -> None:
@@ -72,7 +75,8 @@ class ApplicationMaskingKeys:
     def newest_first(self, family: Family) -> Iterator[int]:
         """Yields the handles of the masking keys that wrap keys of this family, from the latest rotation to the first.
 
-        Only the worker process that stores masking keys is sure to see all of them. Other workers may miss some.
+        Several worker processes share the token. The result is sure to be complete only in the worker that stores the
+        masking keys.
         """
         for generation in self._generations(family):
             if keys := self.complete_set(MaskingKeyId(generation, family.purpose)):
@@ -93,8 +97,8 @@ class ApplicationMaskingKeys:
     def take_all(self, id_: MaskingKeyId, unwraps: Mapping[Family, Unwrap]) -> None:
         """Imports another member's masking (key-wrapping) keys with this id, one for each key family in `unwraps`.
 
-        If the token has only part of that set, as after a crash, keys that differ are replaced. If it has the whole
-        set, a key that differs raises `KeyNotAccepted`.
+        The token may already hold a different key for one of the families. If the token's set for this id is
+        incomplete, as after a crash, the existing key is replaced. If the set is complete, `KeyNotAccepted` is raised.
         """
         is_complete = bool(self.complete_set(id_))
         for family, unwrap in unwraps.items():
@@ -122,8 +126,8 @@ class ApplicationMaskingKeys:
     def is_protected(self, family: Family, key: int) -> bool:
         """Tests whether the token enforces the restrictions on a masking key, which wraps other keys for replication.
 
-        The key must have its template's attributes. Attempts to unwrap a key with it as a readable secret, and to wrap
-        it under itself, must fail.
+        The masking key must have the expected PKCS #11 attributes, and the token must refuse two operations: unwrapping
+        another key into a readable object, and wrapping the masking key under itself.
         """
         if not self._token.has_attributes(key, self.template(family)):
             return False

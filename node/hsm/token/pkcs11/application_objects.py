@@ -75,7 +75,10 @@ def is_whole(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> boo
 
 
 def is_proved(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
-    """Whether the token's object is the key that `proof`, from its CKA_ID, identifies. False on any module error."""
+    """Whether a key in the token matches `proof`, the key check value stored in the key's CKA_ID.
+
+    Returns False if the PKCS #11 module reports any error.
+    """
     if key_type.is_aes:
         return token.is_proved(key, proof)
     digest = os.urandom(_DIGEST_BYTES)

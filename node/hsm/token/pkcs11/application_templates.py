@@ -1,7 +1,8 @@
 """The PKCS #11 attributes that keep application keys secret. The rules of `templates.py` apply.
 
-A masking key has only one unwrap template, and the template must fix the key's class and type: otherwise a private key
-could be unwrapped as a secret key, whose value other mechanisms expose. So RSA, EC, AES and HMAC keys each have their
+Keys are replicated by wrapping them under a *masking key*. A masking key's CKA_UNWRAP_TEMPLATE must fix the class and
+type of the unwrapped key. Otherwise an attacker could unwrap a private key as a secret key, and expose its value
+through other mechanisms. A masking key can have only one such template, so RSA, EC, AES and HMAC keys each have their
 own masking key.
 """
 

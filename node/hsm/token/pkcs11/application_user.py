@@ -29,7 +29,8 @@ _BAD_CIPHERTEXT: Final = {
 class ApplicationKeyUser:
     """Performs cryptographic operations with crypto users' keys in a PKCS #11 token.
 
-    It verifies that each key was stored by this node, and not planted in the token, and then caches its handle.
+    Before a key's first use, this class verifies that the node itself stored the key, which rules out keys planted by
+    an attacker. The key's handle is then cached.
     """
 
     def __init__(self, token: OpenToken) -> None:

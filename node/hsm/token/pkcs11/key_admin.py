@@ -69,7 +69,10 @@ WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES
 
 
 class _MaskingKey(NamedTuple):
-    """A key that wraps the tenant's AES keys for replication, and a wrapped test key that identifies it."""
+    """A masking key, which wraps the tenant's AES keys for replication, together with its check value.
+
+    The check value is a test key that is wrapped under the masking key.
+    """
 
     handle: int
     witness: bytes
@@ -106,10 +109,10 @@ class KeyAdmin:
         return [b""] if self._unrestricted_masking_keys() else []
 
     def _unrestricted_masking_keys(self) -> list[int]:
-        """Returns the handles of copies of the first masking (key-wrapping) key that lack CKA_ALLOWED_MECHANISMS.
+        """Finds copies of the cluster's original masking (key-wrapping) key that lack CKA_ALLOWED_MECHANISMS.
 
-        Release 0.2.0 stored the key without that restriction. If the PKCS #11 module doesn't support the attribute, its
-        absence isn't reported.
+        Returns their handles. Release 0.2.0 stored the key without that attribute. The attribute is checked only if the
+        PKCS #11 module supports it.
         """
         template = self._masking_template()
         keys = (key.handle for key in self._token.marked(MASKING_KEY_LABEL))
@@ -130,10 +133,10 @@ class KeyAdmin:
 
     @contextmanager
     def _new_masking_key(self) -> Iterator[Unwrap]:
-        """Generates a masking (key-wrapping) key, wraps it, and yields a function that unwraps it.
+        """Generates a masking (key-wrapping) key in wrapped form, and yields a function that unwraps the new key.
 
-        This detour lets the generating member store the key by unwrapping, as all other members do. The key therefore
-        has the same attributes in every token.
+        All other HSM nodes receive the key by unwrapping. The generating node does the same, so that the key has
+        identical attributes in every token.
         """
         new = self._module.generate_key(self._token.session, NEW_MASKING_KEY)
         carrier = self._module.generate_key(self._token.session, CARRIER_KEY)
@@ -193,9 +196,9 @@ class KeyAdmin:
     def _take_masking_key(self, generation: int, unwrap: Unwrap) -> None:
         """Stores a masking (key-wrapping) key in the token, by calling `unwrap` twice.
 
-        The stored key's CKA_ID must contain a test key wrapped under it, by which it is recognised later. So the first
-        call creates a session object to wrap that test key, and the second creates the persistent object with its
-        CKA_ID.
+        The masking key's CKA_ID must contain a check value, which is a test key wrapped under the masking key. The
+        first call creates a temporary copy of the masking key to compute that check value. The second call creates the
+        persistent key with the finished CKA_ID.
         """
         try:
             copy = unwrap(temporary(MASKING_KEY))

@@ -13,7 +13,8 @@ from keycluster.node.hsm.token.pkcs11.objects import OpenToken, TenantKey
 class KeyUser:
     """Encrypts and decrypts with the AES keys in a PKCS #11 token.
 
-    It verifies that each key was stored by this node, and not planted in the token, and then caches its handle.
+    Before a key's first use, this class verifies that the node itself stored the key, which rules out keys planted by
+    an attacker. The key's handle is then cached.
     """
 
     def __init__(self, token: OpenToken) -> None:

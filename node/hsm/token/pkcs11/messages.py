@@ -100,7 +100,7 @@ class FindToken(Call, frozen=True):
 
 
 class CheckPins(Call, frozen=True):
-    """Logs in once as the officer, and once as the user if the token has a user PIN."""
+    """A request to test the token's PINs, with one login each: the security officer's PIN, and the user PIN if set."""
 
     seconds: ClassVar[float] = 120.0
 
@@ -124,7 +124,10 @@ class DescribeToken(Call, frozen=True):
 
 
 class Probe(Call, frozen=True):
-    """Logs in if necessary, and runs one check of `probe_checks.py`. Returns the reason for its failure, or ""."""
+    """A request to test one feature of a PKCS #11 module (`probe_checks.py`), logging in first if necessary.
+
+    The response is "" if the feature works, and otherwise the reason for the failure.
+    """
 
     seconds: ClassVar[float] = 600.0
 
@@ -226,8 +229,9 @@ class MakeTransportKey(Call, frozen=True):
 class WrapMaskingKey(Call, frozen=True):
     """Exports the token's masking (key-wrapping) keys under the RSA public key of another HSM node or of a backup.
 
-    The response has one RSA ciphertext for each masking key. The call is slow, because the worker logs in as the
-    security officer and then as the user again, after which it must reread the label of every key.
+    The response has one RSA ciphertext for each masking key. The call is slow: the worker process must switch to the
+    security officer's login and back. That invalidates the worker's cache, so the label of every key must be read
+    again.
     """
 
     seconds: ClassVar[float] = 300.0
@@ -288,7 +292,7 @@ class GetImportKey(ApplicationKeyCall, frozen=True):
 
 
 class MaskImportedKey(ApplicationKeyCall, frozen=True):
-    """Rewraps a key that a user imports under the cluster's masking key, so that it can be replicated.
+    """A request to rewrap a user's imported key under the cluster's key-wrapping (masking) key, for replication.
 
     Returns the wrapped key and its public key. The call may be queued behind the generation of RSA keys.
     """

@@ -82,7 +82,11 @@ class OpenToken:
 
     @contextmanager
     def officer(self) -> Iterator[None]:
-        """Logs in as the security officer for the block. Logging the user out destroys their session objects."""
+        """Switches the PKCS #11 session from the normal user (CKU_USER) to the security officer for a `with` block.
+
+        The switch logs the normal user out, which destroys the session objects created under the normal user's login.
+        If the block succeeds, the normal user is logged in again.
+        """
         self._forget_all()
         self.module.logout(self.session)
         with self._files.turn():
@@ -104,7 +108,11 @@ class OpenToken:
 
     @cached_property
     def padded_key_wrap(self) -> Mechanism:
-        """AES key wrap with padding (RFC 5649). Before PKCS #11 3.0 named it KWP, many modules offered it as PAD."""
+        """The module's mechanism for AES key wrap with padding (RFC 5649).
+
+        This is CKM_AES_KEY_WRAP_KWP, from PKCS #11 3.0, if the module has it. Otherwise it is CKM_AES_KEY_WRAP_PAD,
+        under which many older modules offer the same algorithm.
+        """
         has_kwp = CKM.AES_KEY_WRAP_KWP in self.module.mechanisms(self.slot)
         return Mechanisms.AES_KEY_WRAP_KWP if has_kwp else Mechanisms.AES_KEY_WRAP_PAD
 
@@ -132,7 +140,7 @@ class OpenToken:
     def try_out(self) -> None:
         """Self-test: generates and uses a key, and raises `Pkcs11Error` if that fails.
 
-        This prevents a broken token from being mistaken for a missing key.
+        After a failed operation, this test shows whether the whole token is broken or only one key is missing.
         """
         key = self.module.generate_key(self.session, NEW_TENANT_KEY)
         self.prove(key)
@@ -148,7 +156,7 @@ class OpenToken:
     # Objects.
 
     def found(self, label: str, *, anew: bool = False) -> Sequence[FoundKey]:
-        """Returns all objects with this label, including those that aren't the node's.
+        """Returns all objects in the token with this label, including objects that other programs have stored.
 
         With `anew`, rescans the token even if the label is cached. A scan takes longer the more keys the token has.
         """
@@ -171,8 +179,9 @@ class OpenToken:
     def marked(self, label: str) -> Iterator[FoundKey]:
         """Yields the objects with this label whose CKA_ID has a valid HMAC, which only this node can compute.
 
-        An ID can be copied to another object, so the caller must still test the key against the check value in its ID.
-        Cached objects come first, and the token is rescanned only if the caller keeps iterating.
+        An attacker could copy a valid CKA_ID to another object. So the caller must still test each key against the key
+        check value in its CKA_ID. Cached objects come first, and the token is rescanned only if the caller keeps
+        iterating.
         """
         cached = list(self._found.get(label, []))
         yield from (key for key in cached if self._is_marked(label.encode(), key))
@@ -214,9 +223,10 @@ class OpenToken:
         self._handles = handles
 
     def tenant_key(self, name: bytes) -> TenantKey:
-        """Returns the named tenant key.
+        """Looks up a custom key store's AES key in the token by name.
 
-        Raises `KeyMissing`, or `TokenFailed` if the object isn't the node's own key.
+        Raises `KeyMissing` if there is no such key. Raises `TokenFailed` if an object has the name but can't be
+        verified as a key that this node stored.
         """
         found = self.found(name.hex())
         for candidate in found:
@@ -263,7 +273,11 @@ class OpenToken:
         return TenantKey(key.handle, proof)
 
     def has_attributes(self, object_: int, template: Template) -> bool:
-        """Whether the object has the template's attributes. Skips nested templates, which must be tested by use."""
+        """Whether an object in the token has the attribute values in `template`.
+
+        Nested templates, such as CKA_UNWRAP_TEMPLATE, aren't compared. The caller must test those by attempting an
+        operation.
+        """
         wanted = {
             type_: encoded_value(value)
             for type_, value in template
@@ -305,9 +319,10 @@ def application_label(key_type: KeyType, name: bytes) -> str:
 
 
 def make_token(module: Module, call: MakeToken) -> None:
-    """Initialises the module's first free token, unless the one that `call` describes already exists.
+    """Initialises the PKCS #11 module's first free token. Does nothing if the token that `call` describes exists.
 
-    The user PIN is set later, when the key administration process opens the token, so a crash in between is harmless.
+    The user PIN isn't set here. The key administration process sets it on opening the token, so a crash between the two
+    steps is harmless.
     """
     for slot in module.slots():
         if module.token_info(slot).label == call.label:

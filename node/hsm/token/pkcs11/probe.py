@@ -1,7 +1,8 @@
-"""Finds out which of the features that an HSM node needs a PKCS #11 module lacks, without storing anything.
+"""Checks whether a PKCS #11 module has the features that an HSM node needs. Nothing is stored in the token.
 
-The module's list of mechanisms needs no login. With a PIN, each feature is also tested (`probe_checks.py`). If a test
-crashes the module, the feature is reported as missing, and a new process runs the remaining tests.
+Without a PIN, only the module's list of mechanisms is read. With a PIN, each feature is also tested
+(`probe_checks.py`). If a test crashes the module, the feature is reported as missing, and a new process runs the
+remaining tests.
 """
 
 from collections import deque
@@ -96,9 +97,10 @@ async def probe(
     needs: Sequence[Need] = tuple(Need),
     on_test: Callable[[Feature], None] = lambda _feature: None,
 ) -> Report:
-    """Probes the token with the module's label, or any token if the label is empty. Raises `TokenFailed`.
+    """Checks which of the features in `needs` a PKCS #11 token supports. Raises `TokenFailed`.
 
-    A PIN that the token rejects is not tried again.
+    The token is selected by `module.label`. If the label is empty, any token is used. A PIN that the token rejects is
+    not tried again.
     """
     model, *numbers = await ask_once(module, DescribeToken(module.path, module.label))
     listed = {int(number) for number in numbers}

@@ -89,7 +89,7 @@ def describe(call: DescribeToken) -> Answer:
 
 
 class Checks:
-    """Tests a PKCS #11 module's features, with one method for each. All its objects disappear with the session."""
+    """Tests a PKCS #11 module's features, with one method per feature. All test keys are temporary session objects."""
 
     def __init__(self, call: Probe) -> None:
         """Logs in as the user. Raises `TokenFailed`."""

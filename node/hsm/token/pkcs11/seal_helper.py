@@ -86,7 +86,8 @@ def _log_in(module: Module, token: str, pin: bytes, *, is_in_doubt: bool) -> int
 def _decrypt(module: Module, session: int, keys: Sequence[int], request: HelperRequest) -> bytes:
     """Decrypts a node's sealed secret with the token.
 
-    It tries every key with the label, because nodes that share a token may have generated one each at the same moment.
+    Every key in `keys` is tried. Several keys can have the configured label, because nodes that share a token may each
+    have generated a key at the same moment.
     """
     reason = f"token {request.token!r} has no AES key labelled {request.key!r}"
     for key in keys:

@@ -53,7 +53,10 @@ class TokenFiles:
             os.close(lock)
 
     def forget(self) -> None:
-        """Deletes the backups. Call this before erasing the token, so that it can't be restored."""
+        """Deletes the backup copies of SoftHSM's token file.
+
+        Call this before erasing the token. Otherwise a backup copy could bring the erased token back.
+        """
         for copy in [] if self._folder is None else self._folder.glob(f"*/{COPY}"):
             if self._label in copy.read_bytes():
                 copy.unlink()

@@ -1,9 +1,9 @@
 """A supervised pool of worker processes that load a PKCS #11 module.
 
 The workers share one queue. An idle worker takes all waiting calls, up to the batch limit, so calls are batched under
-load and sent immediately otherwise. A worker that dies or hangs affects only its own batch. If it died, another worker
-retries the batch, which is safe because all calls are repeatable. If no worker can start, calls fail immediately with
-the reason.
+load and sent immediately otherwise. A worker that dies or hangs affects only its own batch. A dead worker's batch is
+retried by another worker, which is safe because all calls are repeatable. If no worker can start, calls fail
+immediately with the startup error.
 """
 
 from collections import deque
@@ -180,7 +180,7 @@ class WorkerPool:
             await trio.sleep(backoff.take())
 
     async def _wake_at_end(self, process: WorkerProcess) -> None:
-        """Waits for the worker process to exit, then wakes all idle tasks so that the one supervising it notices."""
+        """Waits for a worker process to exit, and then wakes all idle tasks so that the worker's supervisor notices."""
         await process.wait()
         self._idle.unpark_all()
 
