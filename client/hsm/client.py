@@ -1,10 +1,10 @@
 """`HsmClient`: an application's key operations in an HSM cluster, with failover between the cluster's members.
 
-A client uses one member, chosen at random, until that member fails, hangs or returns an error that concerns only
-itself. The client then retries the call at another member, which is safe for every operation.
+A client uses one member, chosen at random, until that member fails, hangs or reports a local problem. The client then
+retries the call at another member, which is safe for every operation.
 
-There is no retry if a member reports that the user or key was deleted, or that access to the key was revoked. Another
-member would accept that call only if it hadn't yet received the revocation.
+There is no retry if a member reports that the user or key was deleted, or that access to the key was revoked. Such a
+retry could succeed only at a lagging member, and would bypass the revocation.
 """
 
 import os
@@ -89,7 +89,7 @@ T = TypeVar("T")
 
 
 class HsmUnavailable(Exception):
-    """No member served the call in time. The message gives each member's reason."""
+    """No member of the HSM cluster served the call in time. The message says why the call failed at each member."""
 
 
 class HsmClient:
@@ -161,11 +161,11 @@ class HsmClient:
         self.close()
 
     def change_password(self, password: str) -> Spread:
-        """Changes the crypto user's password.
+        """Changes the password of the crypto user, the HSM account as which this client logs in.
 
-        Processes that logged in with the old password keep their connections, but can't open new ones. If the call
-        fails with the code `TOO_FEW_COPIES`, the new password works at every member that responded, but too few members
-        have stored it for it to be durable.
+        Processes that logged in with the old password keep their connections, but can't open new ones. The error code
+        `TOO_FEW_COPIES` means that too few of the cluster's members have stored the new password to make the change
+        durable. The new password then still works at every member that responded.
         """
         number, old = self._login
         new = self._other_login = LogInCryptoUser(self.credentials.user, password)
@@ -186,10 +186,11 @@ class HsmClient:
     # Objects.
 
     def objects(self, where: Callable[[ObjectInfo], object] | None = None) -> list[ObjectInfo]:
-        """Lists the objects that the user owns, followed by those that other users have shared with it.
+        """Lists the user's own objects in the HSM cluster, followed by the objects shared with the user.
 
-        Private data objects are listed only after `log_in`. `where` filters the list. If nothing matches and no member
-        is known to be up to date, this raises `HsmUnavailable`, because a matching object may exist.
+        Private data objects are listed only after `log_in`. `where` filters the list. An empty result is trusted only
+        from a member that is known to be up to date. Without such a member, `HsmUnavailable` is raised in place of an
+        empty result, because a matching object may exist.
         """
         listed = self.listing()
         found = [each for each in listed.objects if where is None or where(each)]
@@ -238,7 +239,10 @@ class HsmClient:
     def generate_key(
         self, key_type: KeyType, usage: Usage, attributes: Attributes, *, mechanisms: Sequence[int] = ()
     ) -> ObjectInfo:
-        """Generates a key in a token, and returns once it is in two AZs. `mechanisms` is CKA_ALLOWED_MECHANISMS."""
+        """Generates a key in the HSM cluster, and returns once the key is stored in two availability zones.
+
+        `mechanisms` lists the PKCS #11 mechanisms with which the key may be used (CKA_ALLOWED_MECHANISMS).
+        """
         return self._create(
             lambda _connection, creation: GenerateKey(creation, key_type, int(usage), attributes, tuple(mechanisms)),
             link_version=hsm_features.ALLOWED_MECHANISMS.since if mechanisms else key_type.link_version,
@@ -256,8 +260,8 @@ class HsmClient:
     ) -> ObjectInfo:
         """Imports an existing key into the HSM cluster.
 
-        `wrap` is called with an HSM's public wrapping key, and must return the key material wrapped under it.
-        `wrap_key` does that.
+        `wrap` is called with an HSM's public wrapping key, and must return the key material wrapped under that public
+        key. The function `wrap_key` implements this wrapping.
         """
 
         def request(connection: Connection, creation: Creation) -> HsmRequest:
@@ -271,7 +275,7 @@ class HsmClient:
     def copy_key(
         self, name: bytes, usage: Usage, attributes: Attributes, *, mechanisms: Sequence[int] = ()
     ) -> ObjectInfo:
-        """Copies a key that was created with CKA_COPYABLE. The copy may only have tighter restrictions."""
+        """Copies a key that was created with CKA_COPYABLE. The copy must be at least as restricted as the original."""
         return self._create(
             lambda _connection, creation: CopyKey(creation, name, int(usage), attributes, tuple(mechanisms)),
             link_version=hsm_features.KEY_COPIES.since,
@@ -285,7 +289,10 @@ class HsmClient:
         )
 
     def store_certificate(self, certificate: bytes, attributes: Attributes) -> ObjectInfo:
-        """Stores a certificate (DER). To associate it with a key, give it the key's id (CKA_ID) in `attributes`."""
+        """Stores a DER-encoded certificate in the HSM cluster.
+
+        To associate the certificate with a key, put the key's id (CKA_ID) in `attributes`.
+        """
         return self._create(lambda _connection, creation: StoreCertificate(creation, attributes, certificate))
 
     def set_attributes(self, name: bytes, attributes: Attributes) -> Spread:
@@ -376,9 +383,9 @@ class HsmClient:
         return self._run(lambda connection, timeout_s: connection.call(request, timeout_s=timeout_s))
 
     def _write(self, request: HsmRequest) -> Spread:
-        """Sends an update, with failover between members.
+        """Sends a write request to the HSM cluster, and retries at other members if one fails.
 
-        If it fails, but an earlier attempt may have had an effect, the error says so.
+        If the call fails although one of the attempts may have taken effect, the error message says so.
         """
         effects: list[HsmRefusal] = []
         unanswered: set[str] = set()
@@ -435,7 +442,7 @@ class HsmClient:
         return self._run(send, is_slow=True)
 
     def _run(self, send: Callable[[Connection, float], T], *, is_slow: bool = False) -> T:
-        """Calls `send` with a connection and a timeout, at one member after another until it succeeds."""
+        """Calls `send` with a connection and a timeout, for one cluster member after another, until a call succeeds."""
         self._check_fork()
         last_round_at = monotonic() + self._timeout_s
         deadline = last_round_at + (GENERATE_S_MAX if is_slow or self._timeout_s <= 0 else 0)
@@ -525,7 +532,7 @@ class HsmClient:
         return send(connection, timeout_s)
 
     def _prepare(self, connection: Connection, timeout_s: float) -> None:
-        """Repeats the login on a new connection, and refreshes the list of members from time to time."""
+        """Prepares a connection for use: logs the user in if needed, and periodically refreshes the member list."""
         number, login = self._login
         must_log_in = login is not None and connection.login != number
         if must_log_in or monotonic() >= self._discover_at:  # Also detects a hung member before a login.

@@ -79,9 +79,9 @@ class Connection:
         self._socket.close()
 
     def is_closed_by_member(self) -> bool:
-        """Whether the member has closed this connection, which must be idle.
+        """Whether the HSM node has closed this connection. Call this only while no request is in flight.
 
-        A member sends nothing unasked, so anything to read is the end of the stream.
+        An HSM node sends data only in response to a request. So if an idle socket is readable, the stream has ended.
         """
         with _Selector() as selector:
             selector.register(self._socket, selectors.EVENT_READ)

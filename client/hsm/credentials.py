@@ -1,7 +1,7 @@
 """The credentials file of an application (docs/internals/formats.md, "Credentials of an HSM application").
 
 The file is TOML. OpenSSL skips the text around PEM blocks, so `ssl` loads the certificate and its private key straight
-from it, and the key is never copied to a temporary file.
+from this file, and the key is never copied to a temporary file.
 """
 
 import binascii

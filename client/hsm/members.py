@@ -12,8 +12,9 @@ from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 class KnownMembers:
     """The addresses of an HSM cluster's members: those in the credentials file, and those that the cluster reports.
 
-    If a member reports a new address, its address from the file is kept too, because this machine may reach it only
-    there, through a proxy for example. Updates aren't thread-safe, so the caller must serialise them.
+    If a member reports a new address, the member's address from the file is kept too. The address in the file may be
+    the only one that works from this machine, for example if it is a proxy's. Updates aren't thread-safe, so the caller
+    must serialise them.
     """
 
     def __init__(self, listed: Sequence[MemberAddress]) -> None:

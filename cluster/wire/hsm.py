@@ -161,7 +161,7 @@ class Session(HsmMessage, frozen=True, gc=False):
 
 
 class ChangePassword(HsmRequest, frozen=True, gc=False):
-    """Changes the user's own password. The response lists the members that don't have it yet."""
+    """Changes the logged-in user's password. The response lists the HSM nodes that don't have the new password yet."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.CRYPTO_USER)
 
@@ -172,11 +172,11 @@ class ChangePassword(HsmRequest, frozen=True, gc=False):
 
 
 class Spread(HsmMessage, frozen=True, gc=False):
-    """The response to an update that every member must receive. It lists those that haven't acknowledged it.
+    """The response to an update of an HSM cluster. It lists the members that haven't acknowledged the update.
 
-    If a user's revocation or deletion isn't durable yet (normally, on disk in two AZs), the user gets the error
-    `TOO_FEW_COPIES` instead. The cluster's administrator (the officer) always gets this response, because its client
-    can forward the update to the missing members.
+    An ordinary user who revokes or deletes something gets this response only once the update is durable (normally, on
+    disk in two AZs). Otherwise that user gets the error `TOO_FEW_COPIES`. The cluster's administrator (the officer)
+    always gets this response, because the officer's client can forward the update to the listed members.
     """
 
     missing: tuple[NodeId, ...] = ()
@@ -196,7 +196,7 @@ class KeyMade(HsmMessage, frozen=True, gc=False):
 
 
 class DeleteKey(HsmRequest, frozen=True, gc=False):
-    """Permanently deletes a key, at each member as soon as the deletion reaches it.
+    """Permanently deletes a key from the HSM cluster. Each member erases its copy on learning of the deletion.
 
     The key's name is never reused. The response (`Spread`) lists the members that haven't acknowledged the update.
     """
@@ -219,7 +219,7 @@ class Keys(HsmMessage, frozen=True, gc=False):
 
 
 class Encrypt(HsmRequest, frozen=True, gc=False):
-    """Encrypts with AES-256-GCM. The response is a `Content`: nonce 12 ‖ ciphertext ‖ tag 16."""
+    """Encrypts with AES-256-GCM. The response is a `Content` with a 12-byte nonce, the ciphertext and a 16-byte tag."""
 
     key: KeyName
     content: Annotated[bytes, Meta(max_length=CONTENT_BYTES_MAX)]

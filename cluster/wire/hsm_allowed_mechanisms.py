@@ -59,13 +59,17 @@ def possible_mechanisms(key_type: KeyType) -> tuple[int, ...]:
 def allowed_mechanisms(key_type: KeyType, listed: Sequence[int]) -> Sequence[int]:
     """Returns the PKCS #11 mechanisms that a key allows: those `listed`, or else the default for its type.
 
-    An AES key's default is only GCM, because CBC or CTR could forge GCM under the same key.
+    By default an AES key allows only GCM. A caller who could use the same key with CBC or CTR could forge GCM
+    ciphertexts.
     """
     return listed or ((int(CKM.AES_GCM),) if key_type.is_aes else possible_mechanisms(key_type))
 
 
 def is_allowed(key_type: KeyType, listed: Sequence[int], operation: Operation) -> bool:
-    """Whether a key's allowed PKCS #11 mechanisms permit an operation, which must fit the key's type."""
+    """Whether a key's allowed PKCS #11 mechanisms (`listed`) permit an operation.
+
+    The caller must already have checked that the operation is valid for the key's type.
+    """
     if not listed and not key_type.is_aes:
         return True
     known = filter(None, map(KEY_MECHANISMS.get, allowed_mechanisms(key_type, listed)))

@@ -24,10 +24,11 @@ RESTRICTIONS: Final[dict[int, bool]] = {
 
 
 class Extra(Struct, frozen=True, omit_defaults=True):
-    """An object's further PKCS #11 attributes, besides its label and id. `Attributes.extra` has them in MessagePack.
+    """An object's PKCS #11 attributes other than its label and id, stored as MessagePack in `Attributes.extra`.
 
-    Don't add a field. Members that can't decode a value enforce none of its restrictions, whereas an older PKCS #11
-    library would ignore the new field and use the rest.
+    Don't add a field to this class. An older HSM node would fail to decode the whole structure, and would stop
+    enforcing the object's restrictions. An older PKCS #11 library would skip the new field and use the others, so the
+    node and the library would disagree.
     """
 
     attributes: Chosen = {}
@@ -41,9 +42,9 @@ _decoder: Final = msgpack.Decoder(Extra)
 
 
 def read_extra(attributes: Attributes) -> Extra:
-    """Decodes an object's further PKCS #11 attributes.
+    """Decodes `attributes.extra`, which holds an object's PKCS #11 attributes other than its label and id.
 
-    Returns the defaults if `extra` is empty, or another program wrote it.
+    Returns the defaults if that field is empty, or is in another program's format.
     """
     try:
         return _decoder.decode(attributes.extra)
@@ -52,7 +53,7 @@ def read_extra(attributes: Attributes) -> Extra:
 
 
 def restrictions(chosen: Chosen | None) -> set[int]:
-    """Returns those of an object's PKCS #11 flags that are set to restrict it, such as CKA_DESTROYABLE if false."""
+    """Returns the PKCS #11 flags in `chosen` whose values restrict the object, such as CKA_DESTROYABLE set to false."""
     return {flag for flag, value in RESTRICTIONS.items() if chosen and chosen.get(flag) is value}
 
 
@@ -63,8 +64,8 @@ def is_private(attributes: Attributes) -> bool:
 def is_destroyable(attributes: Attributes) -> bool:
     """Whether CKA_DESTROYABLE lets the owner delete the object.
 
-    A key pair is deleted as a whole, so either key protects it. A session key is always destroyable, because it must
-    end with its session.
+    A key pair is deleted as a whole, so both the public and the private key must be destroyable. A session key is
+    always destroyable, because it must be deleted when its session closes.
     """
     extra = read_extra(attributes)
     return extra.is_session_key or CKA.DESTROYABLE not in restrictions(extra.attributes) | restrictions(

@@ -53,9 +53,10 @@ class SetRecoveryKey(HsmRequest, frozen=True, gc=False):
 
 
 class BeginBackup(HsmRequest, frozen=True, gc=False):
-    """Starts a backup: the member snapshots its records, and wraps its masking keys to the cluster's recovery key.
+    """Starts a backup of the HSM cluster at the member that receives this request.
 
-    The response is a `BackupBegun`. The client then fetches the file with `ReadBackup`.
+    The member snapshots its records, and encrypts its key-wrapping (masking) keys under the cluster's public backup key
+    (the recovery key). The response is a `BackupBegun`. The client then fetches the backup file with `ReadBackup`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -82,7 +83,7 @@ class BackupPart(HsmMessage, frozen=True, gc=False):
 
 
 class ConfirmBackup(HsmRequest, frozen=True, gc=False):
-    """Tells a member that its backup is verified and on disk, so that the keys in it count as backed up.
+    """Tells an HSM node that the client has verified and saved a backup, so that the keys in it count as backed up.
 
     The response is empty (`Done`). The request needs version 4 of the HSM link protocol.
     """

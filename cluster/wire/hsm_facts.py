@@ -113,9 +113,10 @@ class MemberFact(Struct, frozen=True, array_like=True):
 
 
 class SuspensionFact(MemberFact, frozen=True, array_like=True):
-    """A membership record that can suspend a member: it is removed and serves nothing, but keeps its keys.
+    """A membership record that can suspend an HSM node: the node leaves the cluster and stops serving, but keeps keys.
 
-    A member whose HSM link protocol is older than version 4 reads this as a plain removal, and destroys its keys.
+    A node that predates version 4 of the HSM link protocol treats a suspension as an ordinary removal, and destroys its
+    keys.
     """
 
     is_suspended: bool = False
@@ -183,9 +184,10 @@ class UserOptionFact(Struct, frozen=True, array_like=True):
 
 
 class SharedCertificate(Struct, frozen=True, array_like=True):
-    """A certificate of a key that is shared with another user, and the label under which that user sees it.
+    """Records the label under which a crypto user sees the certificate of a key that another user has shared.
 
-    It is recorded if that label differs from the key's, from version 3 of the HSM link protocol on.
+    The record exists only if the certificate's label differs from the key's label. It needs version 3 of the HSM link
+    protocol.
     """
 
     name: bytes
@@ -194,10 +196,10 @@ class SharedCertificate(Struct, frozen=True, array_like=True):
 
 
 class SharedNames(Struct, frozen=True, array_like=True):
-    """The PKCS #11 labels and id under which a crypto user sees a key that another user has shared with it.
+    """The PKCS #11 labels and id under which a shared key appears to the crypto user who was given access.
 
-    The key can later lose one of them to a conflicting object, but never gains another. They are recorded from version
-    3 of the HSM link protocol on.
+    If another of that user's objects has the same label or id, the shared key can lose the conflicting value. The
+    shared key never gains a new label or id. These values are recorded from version 3 of the HSM link protocol on.
     """
 
     since: int
@@ -220,8 +222,11 @@ class ShareFact(Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class RevocationFact(Struct, frozen=True, array_like=True):
-    """Revokes KMIP client certificates. A record named `serial/HEX` revokes one certificate, and one named
-    `kmip/CLIENT` all that were issued to that client up to `until_s`."""
+    """A replicated record that revokes KMIP client certificates.
+
+    A record named `serial/HEX` revokes the certificate with that serial number. A record named `kmip/CLIENT` revokes
+    all certificates that were issued to that client up to the time `until_s`.
+    """
 
     until_s: int
     """Certificates issued up to this time, in seconds since 1970, are revoked."""
@@ -230,9 +235,10 @@ class RevocationFact(Struct, frozen=True, array_like=True):
 
 
 class RestrictionFact(Struct, frozen=True, array_like=True):
-    """A record that takes away a permission which another record gives, such as access to a shared key.
+    """A replicated record that revokes a permission, such as access to a shared key.
 
-    It is stored separately, so that a concurrent update of the other record can't bring the permission back.
+    The revocation is stored apart from the record that granted the permission. So a concurrent update of the granting
+    record can't bring the permission back.
     """
 
     kind: FactKind

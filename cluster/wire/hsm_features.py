@@ -1,7 +1,8 @@
-"""The behaviour that depends on the link version of an HSM cluster's members.
+"""Names the features that depend on which version of the HSM link protocol a cluster's members speak.
 
-Code names the feature that it tests for, and never a number. To test whether a member can decode one kind of record or
-key, it uses the `link_version` of that `FactKind` or `KeyType`. Regions have their own list, `cluster/features.py`.
+Other code tests for one of these names, never for a version number. Record kinds and key types aren't listed here: each
+`FactKind` and `KeyType` gives its own minimum version in `link_version`. KMS regions have a separate list of features,
+in `cluster/features.py`.
 """
 
 from typing import Final, NamedTuple

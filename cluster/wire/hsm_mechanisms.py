@@ -97,7 +97,10 @@ DIGEST_INFO_PREFIXES: Final = {
 
 
 class Mechanism(StrEnum):
-    """An operation with a private or secret key. The caller hashes the message, so that it may have any size."""
+    """An algorithm that an HSM runs with a private or secret key.
+
+    For a signature, the client hashes the message first, so the message can have any size.
+    """
 
     RSA_PKCS1 = "rsa-pkcs1"
     """Signs `data`, normally a DigestInfo, with PKCS #1 v1.5 padding, like CKM_RSA_PKCS."""
@@ -143,10 +146,11 @@ class Operation(Struct, frozen=True, array_like=True, gc=False):
 
 
 class ImportKey(Struct, frozen=True, array_like=True, gc=False):
-    """A token's public key for wrapped imports.
+    """The public key under which a client wraps key material to import it into an HSM.
 
-    A wrapped key is RSA-OAEP of a new AES-256 key, followed by the key material under that AES key with AES key wrap
-    with padding (RFC 5649), as in CKM_RSA_AES_KEY_WRAP. The material is PKCS #8 (DER), or the bytes of a secret key.
+    The format is that of CKM_RSA_AES_KEY_WRAP, and has two parts. The first is a fresh AES-256 key, encrypted under
+    this public key with RSA-OAEP. The second is the key material, wrapped under the AES key with AES key wrap with
+    padding (RFC 5649). The material is a private key in PKCS #8 (DER), or the bytes of a secret key.
     """
 
     public_key: bytes

@@ -37,7 +37,10 @@ _MEMBER: Final = (HsmRole.MEMBER,)
 
 
 class Counted(StrEnum):
-    """The kinds of object that a member counts. Counts are keyed by strings, so that later releases can add kinds."""
+    """The kinds of object whose numbers an HSM node reports in its status.
+
+    On the wire each kind is a string, so that later releases can add kinds.
+    """
 
     KEY_STORE_KEYS = "key_store_keys"
     APPLICATION_KEYS = "application_keys"
@@ -158,7 +161,7 @@ class DeleteUser(HsmRequest, frozen=True, gc=False):
 
 
 class RecordCertificate(HsmRequest, frozen=True, gc=False):
-    """Stores a KMIP client certificate that the officer has issued in the cluster's replicated records.
+    """Adds a KMIP client certificate, issued by the cluster's administrator, to the HSM cluster's replicated records.
 
     The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 2 of the
     HSM link protocol.
@@ -209,8 +212,9 @@ class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
 class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
     """Reads a page of a member's records of users, credentials, key sharing, revocations and deletions.
 
-    In a partition, the officer forwards them to the other side with `RelayAccessRecords`. The response is a `Facts`.
-    The request needs version 3 of the HSM link protocol.
+    During a network partition, the cluster's administrator (the officer) forwards these records to the members on the
+    other side with `RelayAccessRecords`. The response is a `Facts`. The request needs version 3 of the HSM link
+    protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -219,11 +223,12 @@ class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
 
 
 class RelayAccessRecords(HsmRequest, frozen=True, gc=False):
-    """Delivers access-control records that the officer has read from a member which the receiver can't reach.
+    """Delivers access-control records from one HSM node to another, across a network partition between the two.
 
-    They cover users, credentials, key sharing, revocations and deletions. Each must be signed by a current member,
-    which has already checked any M-of-N approval. So this request needs no approval, and gives the officer no new
-    power. The response is a `Taken`. The request needs version 3 of the HSM link protocol.
+    The cluster's administrator (the officer) reads the records from the first node, and sends this request to the
+    second. The records cover users, credentials, key sharing, revocations and deletions. Each record must be signed by
+    a current member, which has already checked any M-of-N approval. So this request needs no approval, and gives the
+    officer no new power. The response is a `Taken`. The request needs version 3 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -280,10 +285,11 @@ class LogPart(HsmMessage, frozen=True, gc=False):
 
 
 class Introduce(HsmRequest, frozen=True, gc=False):
-    """Sends the caller's membership record, signed by the officer, to a member that may have missed it.
+    """Sends the calling HSM node's membership record to a cluster member that may not know the caller yet.
 
-    The signature authorises the request, so the caller needs no role. The response is a `Done`. The request needs
-    version 2 of the HSM link protocol.
+    The record is signed by the cluster's administrator (the officer). That signature authorises the request, so the
+    caller needs no other permission. The response is empty (`Done`). The request needs version 2 of the HSM link
+    protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = ()
@@ -292,7 +298,10 @@ class Introduce(HsmRequest, frozen=True, gc=False):
 
 
 class ReadFacts(HsmRequest, frozen=True, gc=False):
-    """Reads a member's signed records, in the order in which it received them. The officer gets no wrapped keys."""
+    """Reads an HSM node's replicated, signed records, in the order in which the node received them.
+
+    Wrapped keys are left out if the caller is the cluster's administrator (the officer) and not another node.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.MEMBER, HsmRole.OFFICER)
 
@@ -336,9 +345,10 @@ class Taken(HsmMessage, frozen=True, gc=False):
 
 
 class ConfirmCopies(HsmRequest, frozen=True, gc=False):
-    """Sent by a removed member before it erases its keys, to check that the receiver has copies of its records.
+    """Asks an HSM node to confirm that it has copies of the sender's replicated records.
 
-    The records are listed without their content. The response is `Done` if the receiver has each in the same or a later
+    A node that was removed from the cluster sends this request before erasing its own keys. The request lists the
+    records without their content. The response is `Done` if the receiver has each record in the same or a later
     version, and otherwise the error `TOO_FEW_COPIES`. The request needs version 4 of the HSM link protocol.
     """
 
@@ -348,7 +358,7 @@ class ConfirmCopies(HsmRequest, frozen=True, gc=False):
 
 
 class ShareEncryptions(HsmRequest, frozen=True, gc=False):
-    """Asks a member to hand over half of the encryptions that it may still perform with each of these keys.
+    """Asks an HSM node to give the caller half of its remaining encryption budget for each of the listed keys.
 
     AES-GCM limits the number of encryptions per key, and the members divide that budget among themselves.
     """
@@ -381,8 +391,8 @@ class LoggedIn(HsmMessage, frozen=True, gc=False):
 class ReadMembers(HsmRequest, frozen=True, gc=False):
     """Lets a client discover the cluster's members, by reading their officer-signed membership records.
 
-    The response covers all current members, and those of the client's `known` members that were removed. The request
-    needs version 2 of the HSM link protocol.
+    The response covers all current members. It also covers any removed member that the client lists in `known`. The
+    request needs version 2 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.APPLICATION, HsmRole.CRYPTO_USER)

@@ -30,7 +30,7 @@ Nodes = Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class Rotation(HsmMessage, frozen=True, gc=False):
-    """The replacement of the tenant's CA by a new one, as stored in a `ROTATION` record, which the retired CA signs."""
+    """The content of a `ROTATION` record, which replaces the HSM cluster's CA. The old CA signs the record."""
 
     retired_ca: Der
     ca: Der
@@ -54,14 +54,15 @@ class Rotation(HsmMessage, frozen=True, gc=False):
 class RotationAttempt(HsmMessage, frozen=True, gc=False):
     """A member's notice that it is about to switch to a new CA, as stored in a `ROTATION_ATTEMPT` record.
 
-    The record is written again, with version number 2, once that switch can no longer happen.
+    Once the announced switch can no longer happen, the notice is withdrawn by rewriting the record with version number
+    2.
     """
 
     generation: int
 
 
 class NextCa(HsmMessage, frozen=True, gc=False):
-    """The new CA of a rotation, in the form from which a KMS region can verify it as its next trust anchor."""
+    """An HSM cluster's new CA after a rotation, in a form that a KMS region can verify before trusting the new CA."""
 
     ca: Der
     link: Der
@@ -85,8 +86,9 @@ class BeginRotation(HsmRequest, frozen=True, gc=False):
 class ContinueRotation(HsmRequest, frozen=True, gc=False):
     """The second step of a CA rotation: installs the member's new certificate, and distributes new masking keys.
 
-    The member generates the masking keys, or sends them to its peers. Once every member that took part in the rotation
-    has them, they are used to wrap newly created keys. The request is idempotent, and its response is empty (`Done`).
+    Masking keys wrap other keys for replication. The receiving member generates the new masking keys, or sends them to
+    its peers. The cluster starts to wrap new keys with them once they have reached every member that took part in the
+    rotation. The request is idempotent, and its response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
@@ -98,10 +100,10 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
 
 
 class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
-    """Tells a member that missed a CA rotation to keep or destroy the keys that only it has.
+    """Tells an HSM node that missed a CA rotation whether to keep or destroy the keys that no other node has.
 
-    It has quarantined (set aside) those keys, because an attacker with the old CA may have created them. The response
-    is empty (`Done`).
+    The node has quarantined (set aside) those keys, because an attacker with the old CA may have created them. The
+    response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
@@ -110,7 +112,7 @@ class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
 
 
 class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
-    """Tells a member to copy the keys that it lacks from `node`, which was removed but still has its keys.
+    """Tells an HSM node to copy any missing keys from `node`, a former member that kept its keys when it was removed.
 
     The response is empty (`Done`). The request needs version 4 of the HSM link protocol.
     """

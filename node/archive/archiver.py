@@ -237,9 +237,10 @@ class Archiver:
         return chain.snapshot.index <= self._doubtful_upto or age >= SNAPSHOT_EVERY_NS
 
     def _needs_configuration(self) -> bool:
-        """Whether this node should write its archive settings to the replicated state.
+        """Whether this node should copy its settings for the archive (the continuous backup) to the replicated state.
 
-        Any node may start the archive. If the nodes' settings differ, the leader's apply.
+        Any node may store the first settings, which starts archiving. If the nodes' settings differ, the Raft leader's
+        settings win.
         """
         archive = load_archive(self._consensus.view)
         if archive is None or not archive.timeline:
@@ -289,10 +290,10 @@ class Archiver:
         return None
 
     async def _check_encryption(self, archive: ArchiveRecord, chain: ArchiveChain, known: set[str]) -> None:
-        """Notes whether the object store encrypts the archive with a KMS key of the very region that it backs up.
+        """Records whether the archive's server-side encryption depends on a KMS key in the region being backed up.
 
-        Such an archive would be unreadable once the region is lost. This examines the newest object's KMS keys, and
-        `known`, the KMS keys found on objects that were checked earlier.
+        Such an archive would be unreadable once the region is lost. The check covers the KMS keys of the newest
+        archived object. It also covers `known`, the KMS keys that were found on objects checked earlier.
         """
         timeline, view = self.destination.timeline(archive), self._consensus.view
         if chain.segment is not None and chain.end > chain.snapshot.index:
@@ -309,10 +310,10 @@ class Archiver:
             self._repair_backoff.reset()
 
     async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
-        """Restarts a faulty archive with a new snapshot, if this node leads.
+        """Restarts a damaged archive (the continuous backup) from a new snapshot, if this node is the Raft leader.
 
-        Returns the time until the next step. Any other node only reports the fault, because its own view of the store
-        may be wrong.
+        A follower only reports the fault, because the follower's view of the object store may be wrong. Returns the
+        seconds until the archiver should run again.
         """
         if not self.destination.is_leader:
             self._failure = fault.value
@@ -331,8 +332,8 @@ class Archiver:
     async def _prune(self, archive: ArchiveRecord, chain: ArchiveChain) -> None:
         """Deletes the archived objects that are older than the retention period.
 
-        Ages count only the time that is proven to have passed, so a clock jump deletes nothing until an operator
-        confirms it.
+        A forward jump of the clock would make objects look older than they are. So the time skipped by a jump counts
+        towards an object's age only after an operator has confirmed the jump.
         """
         region, clock = load_region(self._consensus.view), load_clock(self._consensus.view)
         if region is None or clock is None or clock.running_ns < archive.prunes_from or not self._consensus.may_serve():

@@ -1,4 +1,4 @@
-"""A node's access to its region's archive, which the writers of segments and of snapshots share."""
+"""A node's access to the archive (the region's continuous backup), used to upload both log segments and snapshots."""
 
 from enum import Enum
 from typing import Final
@@ -96,11 +96,11 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {REQUEST_S:.0f} s")
 
     async def check_end(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Checks that the archive in the object store ends where the replicated state says that it does.
+        """Checks that the newest object in the archive's store is the one that the replicated state records as newest.
 
-        The last recorded object can be missing if the store was emptied, or if the nodes don't share the archive's
-        directory. A later object from another writer can exist if the disk of a region's only Raft voter was copied or
-        rolled back.
+        Two faults are possible. The recorded object may be missing, because the store was emptied or the nodes don't
+        share the archive's directory. Or the store may have a later object from another copy of the region. That can
+        happen if the disk of a region's only Raft voter was cloned or rolled back.
         """
         timeline, last = self.timeline(archive), chain.segment
         with trio.move_on_after(2 * REQUEST_S):
@@ -120,10 +120,11 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {2 * REQUEST_S:.0f} s")
 
     async def note_successor(self, archive: ArchiveRecord) -> None:
-        """Raises a status warning if the archive shows that this region was since restored or recovered elsewhere.
+        """Sets a status warning if the archive shows that another copy of this region has been restored or recovered.
 
-        The sign is a newer timeline (a separate history of the log) that this region doesn't know. These nodes may then
-        be serving stale state. It is only a warning, because a restore drill leaves the same sign.
+        Each restore or recovery starts a new directory (timeline) in the archive. A newer directory that this region
+        doesn't know means that this region may have been replaced, and may be serving stale state. The region keeps
+        serving, because a restore drill creates such a directory too.
         """
         if region_version(self._consensus.view) < features.ROLLBACK_DETECTION.since:
             return
@@ -137,10 +138,10 @@ class Destination:
             await self.record(NoteFork(newest))
 
     async def note_abandoned_writes(self, archive: ArchiveRecord) -> None:
-        """Raises a status warning if the archive has writes that were lost in the last recovery from a lost quorum.
+        """Sets a status warning if the archive has writes that the region lacks since its recovery from a lost quorum.
 
-        Such writes come from the nodes that the recovery excluded. Either the recovery couldn't reach the object store
-        to see them, or those nodes have started again since.
+        Such writes come from the nodes that the recovery excluded. Either the object store was unreachable during the
+        recovery, so that the writes went unnoticed, or the excluded nodes have been started again.
         """
         region = load_region(self._consensus.view)
         if region is None or (left := region.abandoned) is None or not self.is_leader:

@@ -28,21 +28,26 @@ class ArchiveNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ArchiveEnd:
-    """The highest Raft log index archived in one timeline, that is, one history of the region between restores."""
+    """The highest Raft log index in one timeline of the archive (the region's continuous backup).
+
+    A timeline is a directory of snapshots and log segments. Each restore or recovery of the region starts a new one.
+    """
 
     timeline: str
     index: int
 
     @property
     def name(self) -> str:
-        """The name of the archive's directory (timeline) that has this log index, without its parent directories."""
+        """The base name of the archive directory in which the highest log index was found."""
         return self.timeline.rpartition("/")[2]
 
 
 async def find_archive_end(store: ObjectStore, region: str, state: StateReader, *, log_end: int) -> ArchiveEnd:
-    """Returns the highest archived log index in this state's history (timeline) and all newer ones.
+    """Returns the highest Raft log index that the region has uploaded to its archive (its continuous backup).
 
-    Raises `ArchiveNotChecked`.
+    Each restore or recovery of the region starts a new directory in the archive. The search covers the directory that
+    `state` names, and any directories that were started later. Raises `ArchiveNotChecked` if the index can't be
+    determined, for example because the store can't be listed.
     """
     try:
         with trio.move_on_after(LIST_S_MAX):

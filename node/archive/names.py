@@ -68,7 +68,7 @@ def parse_part(name: str) -> SnapshotPart | None:
 
 
 def segments_from(first: int) -> str:
-    """Returns a string that sorts just before the names of the segments that begin at `first` or later."""
+    """Returns the start-after key for listing the archived log segments that begin at index `first` or later."""
     return f"{CHANGES}{first // SHARD_ENTRIES:012}/{first:016}"
 
 

@@ -58,9 +58,10 @@ class RestorePlan:
 
     @property
     def falls_short(self) -> bool:
-        """Whether the listed segments end before the log index to restore.
+        """Whether the available archived log segments end before the log index that the restore should reach.
 
-        Always false if the target is a time, because only applying the segments can tell.
+        Always false if the restore's target is a time, because a shortfall then shows only when the segments are
+        applied.
         """
         if self.until.time is not None:
             return False

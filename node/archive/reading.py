@@ -22,9 +22,10 @@ OBJECT_BYTES_MAX: Final = START_BYTES_MAX + names.PARTS_PER_OBJECT * (PART_BYTES
 
 
 def named_origin(timeline: Timeline) -> tuple[str | None, str | None]:
-    """Parses the region's id and the timeline's name from the path of a timeline (one archived history of a region).
+    """Parses the region's id and the timeline's name from the path of a timeline, a directory of archived objects.
 
-    Either is None if the path lacks it, for example because the directory was copied under another name.
+    A value that is missing from the path is returned as None, for example if the directory was copied under another
+    name.
     """
     parent, _, name = str(timeline).rpartition("/")
     region = names.REGION_DIRECTORY.fullmatch(parent.rpartition("/")[2])
@@ -34,7 +35,7 @@ def named_origin(timeline: Timeline) -> tuple[str | None, str | None]:
 async def fetch_snapshot(
     timeline: Timeline, listed: ListedSnapshot, path: Path, disk: Disk, progress: Progress
 ) -> BackupFile:
-    """Copies a snapshot to `path`, and verifies it as far as that is possible without a key.
+    """Downloads an archived snapshot to `path`, and runs all integrity checks that need no decryption key.
 
     Raises `BackupRefused`, `ObjectStoreFailed` or OSError.
     """
@@ -57,8 +58,8 @@ async def fetch_snapshot(
 def checked_head(content: bytes, segment: ArchivedSegment, origin: SegmentOrigin | None) -> SegmentHead:
     """Parses an archived log segment's header, and checks that the object wasn't renamed or moved.
 
-    Raises `BackupRefused` unless the header matches `segment`, the log position in the object's name, and `origin`, the
-    expected region and history, if that is given.
+    The header must match `segment`, the log position in the object's name. If `origin` is given, the header must also
+    name the same region and archive directory (timeline) as `origin`. Raises `BackupRefused` otherwise.
     """
     head = read_segment_head(content)
     if origin is not None and head.origin != origin:
@@ -151,7 +152,7 @@ async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
 
 
 async def _can_read_another(timeline: Timeline, name: str) -> bool:
-    """Whether the store returns any object other than `name`, which tells a damaged object from an outage.
+    """Whether any archived object other than `name` is readable, to distinguish a damaged object from a store outage.
 
     It tries the oldest segments and snapshots, and raises `ObjectStoreFailed` if they can't even be listed.
     """

@@ -1,4 +1,4 @@
-"""Rehearses a restore in a temporary directory, without starting the node, so that it contacts nobody."""
+"""Tests a restore from the archive in a temporary directory. The restored node never starts, so it contacts nobody."""
 
 from pathlib import Path
 from typing import Final
@@ -25,9 +25,9 @@ _UNUSED: Final = ListenerConfig("localhost:1", "localhost:1", tls=True, connecti
 def rehearse(replay: Replay, folder: Path, environment: Environment) -> int:
     """Tests a restore of the state that was rebuilt from the archive.
 
-    It decrypts every secret, and writes a node's data to `folder`. Returns the number of KMS keys. The key that
-    protects the node's secrets (its seal) exists only in memory, so nobody can decrypt them from the files left behind.
-    This function blocks. Raises `BackupRefused`, and the errors of `restore_region`.
+    The test decrypts every secret, and writes a node's data to `folder`. The secrets in those files are encrypted under
+    a key (the node's seal) that exists only in memory, so leftover files don't expose them. Returns the number of KMS
+    keys. This function blocks. Raises `BackupRefused`, and the errors of `restore_region`.
     """
     backup = replay.as_backup()
     keys = _open_secrets(replay.view, Keyring(backup.region, dict(backup.generations), backup.generations[-1][0]))

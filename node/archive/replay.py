@@ -99,7 +99,7 @@ class Replay:
         return self._state.view.applied_index
 
     async def run(self, progress: Progress) -> str | None:
-        """Applies the archived log to the snapshot. Returns None at the restore point, or else why it stopped short.
+        """Applies the archived log to the snapshot. Returns None on reaching the restore point, or else the obstacle.
 
         The caller must then check `mismatch`, which is set if the rebuilt state's hash differs from the archived hash.
         Raises `BackupRefused` if the state became unusable. May also raise `ObjectStoreFailed`, `StoreError` or
@@ -138,9 +138,9 @@ class Replay:
     def _compare(self, recorded: bytes) -> None:
         """Compares the rebuilt state's hash with the hash `recorded` in an archived log segment.
 
-        Stores the current log index in `confirmed` if they are equal, or in `mismatch` at the first difference. The
-        replay continues either way, because the recorded hash may be the wrong one: a single node computed it, whereas
-        a majority stored the log entries.
+        If the hashes are equal, the current log index is stored in `confirmed`. The index of the first difference is
+        stored in `mismatch`. The replay continues either way, because the recorded hash may be the wrong one: a single
+        node computed it, whereas a majority stored the log entries.
         """
         own = self._state.view.digest
         if digests_differ(own, recorded):
@@ -162,8 +162,8 @@ class Replay:
     def keyring_for(self, state: StateReader) -> Keyring:
         """Returns the domain keys, which encrypt the region's key material, that are needed to read `state`.
 
-        These are the snapshot's domain keys and any newer ones, which it unwraps from `state` with the backup's
-        recovery key.
+        The result has the domain keys of the archived snapshot, and any that were created after the snapshot. The newer
+        keys are unwrapped from `state` with the recovery key, the key that decrypts backups.
         """
         region, record, held = self._origin.region, load_recovery_key(state), dict(self._keyring.export())
         if record is not None:
@@ -208,7 +208,10 @@ def all_keys(state: StateReader) -> Iterator[KeyRecord]:
 
 
 def _check_passed_once(entries: Sequence[Entry], stop: LogIndex, time: int) -> None:
-    """Raises `AmbiguousTime` if the timestamps after the entry `stop` go back to before `time`, the time to restore."""
+    """Raises `AmbiguousTime` if the restore's target `time` occurs twice in the log, because the clocks were set back.
+
+    The log first reaches `time` at the index `stop`. This checks whether later entries go back to `time` or earlier.
+    """
     peak = 0
     for entry in entries:
         if entry.index > stop and (stamp := _time(entry)):

@@ -42,9 +42,10 @@ log = structlog.get_logger(__name__)
 
 
 class RollbackGuard:
-    """Keeps a starting node from serving while the archive has writes that its log lacks.
+    """Detects at start-up whether the region's disks were rolled back, by comparing the Raft log with the archive.
 
-    Call `look` before the node joins Raft, and `run` once it has.
+    The node doesn't serve while the archive (the continuous backup) has writes that the node's log lacks. Call `look`
+    before the node joins Raft, and `run` afterwards.
     """
 
     def __init__(
@@ -84,7 +85,8 @@ class RollbackGuard:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Lets the starting node serve once it is decided whether the region's disks were rolled back to an old state.
 
-        If they were, that is first recorded in the Raft log, which makes the whole region wait for an operator.
+        A detected rollback is recorded in the Raft log before the node is unblocked. That record makes the whole region
+        wait for an operator. A follower waits at most `FOLLOWER_S_MAX` seconds for the leader's decision.
         """
         task_status.started()
         suspected, followed_s = self._suspected, 0.0

@@ -41,7 +41,7 @@ _DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionEr
 
 
 class SegmentOrigin(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Identifies the region, and the history of its log (timeline), that an archived segment belongs to."""
+    """Identifies the region that wrote an archived log segment, and the archive directory (timeline) it belongs in."""
 
     region: str
     region_id: str
@@ -52,7 +52,7 @@ class SegmentOrigin(Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class SegmentHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A segment's header, which is readable without a key."""
+    """The header of an archived segment of the Raft log. The header is readable without a decryption key."""
 
     origin: SegmentOrigin
     position: ArchivedSegment
@@ -100,7 +100,11 @@ def seal_segment(
 
 
 def is_written_by_region(head: SegmentHead, key: RecoveryKey) -> bool:
-    """Whether the header's MAC proves that the region wrote the segment, and not another user of the store."""
+    """Whether an archived log segment's header has a valid MAC under the region's `key`.
+
+    A valid MAC proves that the segment came from the region, and not from somebody else with access to the object
+    store.
+    """
     return hmac.compare_digest(head.mac, _mac(head, key))
 
 

@@ -62,8 +62,8 @@ log = structlog.get_logger(__name__)
 class LogSource:
     """Gives the archiver access to this node's Raft log, and to the hash of the state at a log index.
 
-    It also provides two log indexes: the one up to which the node wants to compact its log, and the one at which the
-    last mismatch between the nodes' state hashes ended.
+    It also provides two log indexes. `purge_upto` gives the index up to which the node wants to compact its log.
+    `diverged_upto` gives the index at which the nodes' state hashes last stopped disagreeing.
     """
 
     log: LogStore
@@ -77,7 +77,8 @@ class LogSource:
 class SegmentWriter:
     """Uploads new Raft log entries to the archive.
 
-    The owner must subscribe it to state changes, through the `StateCache` interface, so that it learns of each write.
+    The code that creates this writer must subscribe it to state changes, through the `StateCache` interface. The writer
+    learns of each new write that way.
     """
 
     def __init__(
@@ -138,7 +139,10 @@ class SegmentWriter:
             self._woken.set()
 
     async def flush(self) -> None:
-        """Returns once the applied entries are archived, or can't be. The caller sets a deadline."""
+        """Waits until all applied Raft log entries are archived, or archiving them proves impossible.
+
+        There is no timeout, so the caller must set one.
+        """
         self.want(index := self._consensus.view.applied_index)
         while self.failure is None and self._destination.is_leader:
             archive = self._destination.archive()
@@ -205,9 +209,10 @@ class SegmentWriter:
             raise ObjectStoreFailed(fault.value)
 
     async def _is_settled(self) -> bool:
-        """Waits until all serving nodes have applied the log as far as this node, and so know where the archive ends.
+        """Waits until all serving nodes have applied the Raft log as far as this node has.
 
-        Returns False after a timeout, or if this node isn't currently allowed to serve requests.
+        All of them then know of the latest recorded upload to the archive. Returns False after a timeout, or if this
+        node isn't currently allowed to serve requests.
         """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)

@@ -30,7 +30,10 @@ log = structlog.get_logger(__name__)
 
 
 class SnapshotWriter:
-    """Uploads snapshots of the state to the archive, one at a time, from a temporary copy that `take` then deletes."""
+    """Uploads snapshots of the replicated state to the archive, one at a time.
+
+    Each snapshot is read from a temporary copy of the state, which is deleted after the upload.
+    """
 
     def __init__(
         self,

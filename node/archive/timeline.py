@@ -1,4 +1,4 @@
-"""Lists the archived objects of one history of a region (a timeline), and finds which segments follow each other."""
+"""Lists the snapshots and log segments in one directory (timeline) of the archive, and chains consecutive segments."""
 
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable, Sequence
@@ -33,7 +33,7 @@ class ListedSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class SegmentPath:
-    """The longest unbroken chain of log segments that can be replayed on a state."""
+    """The longest gapless sequence of archived Raft log segments that can be applied after a given log index."""
 
     segments: tuple[ArchivedSegment, ...]
     end: LogIndex
@@ -48,9 +48,9 @@ class SegmentPath:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Lists the archived snapshots and log segments of one history of a region.
+    """Lists the snapshots and Raft log segments in one directory (timeline) of a region's continuous backup.
 
-    A restore or recovery starts a new history. All methods may raise `ObjectStoreFailed`.
+    Each restore or recovery of the region starts a new timeline. All methods may raise `ObjectStoreFailed`.
     """
 
     store: ObjectStore
@@ -70,7 +70,10 @@ class Timeline:
         return [ListedSnapshot(snapshot, tuple(listed)) for snapshot, listed in parts.items()]
 
     async def segments(self, *, beyond: int = 0, count: int | None = None) -> list[ArchivedSegment]:
-        """Lists the segments that have entries after the log index `beyond`, in order. It may stop after `count`."""
+        """Lists, in order, the archived log segments that have entries after the log index `beyond`.
+
+        The listing may stop early, once it has `count` segments.
+        """
         found: list[ArchivedSegment] = []
         async with aclosing(self._pages(CHANGES, names.segments_from(max(0, beyond - ENTRIES_MAX)))) as pages:
             async for page in pages:
@@ -82,7 +85,7 @@ class Timeline:
     async def first_names(self, directory: str, *, after: str = "", count: int) -> list[str]:
         """Lists up to `count` archived objects in `directory`, starting after the name `after`.
 
-        All names are relative to the directory of this timeline (one archived history of the region).
+        All names are relative to this timeline's own directory in the object store.
         """
         page = await self.store.names(self.prefix + directory, after=after and self.prefix + after, count=count)
         return [name.removeprefix(self.prefix) for name in page]
@@ -114,9 +117,10 @@ class Timeline:
 
 
 async def find_timelines(store: ObjectStore) -> list[Timeline]:
-    """Returns the timelines in a store: the directories that each hold one history of a region's snapshots and log.
+    """Returns the timelines in an object store: the directories that hold a region's snapshots and log segments.
 
-    The store's root may be a whole archive, one region's directory, or a single timeline.
+    Each restore or recovery of a region starts a new timeline. The store's root may be a whole archive, one region's
+    directory, or a single timeline.
     """
 
     async def below(prefix: str) -> list[Timeline]:

@@ -23,7 +23,8 @@ JITTER_NS: Final = 2 * SECOND
 class Passage:
     """The position in the archived Raft log that corresponds to a requested time.
 
-    It has the log index and timestamp at which the last snapshot or log segment before that time ends.
+    The position is the end of the last snapshot or log segment before the requested time, given as a log index and a
+    timestamp.
     """
 
     index: LogIndex

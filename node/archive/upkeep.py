@@ -33,8 +33,8 @@ class ChainChecker:
         """Checks that the newest snapshot and the later log segments exist and are intact. Returns the fault, if any.
 
         One call reads at most `PAGE_NAMES` segments, and the next call continues from there. No download of a segment
-        starts after the deadline `until`. One in progress is finished, because its slowness may be a sign of damage.
-        Raises `ObjectStoreFailed`.
+        starts after the deadline `until`. A download that is already in progress runs to completion, because a slow
+        read may be the sign of a damaged segment. Raises `ObjectStoreFailed`.
         """
         listed = next((one for one in await timeline.snapshots() if one.snapshot == chain.snapshot), None)
         if listed is None or not listed.is_complete:

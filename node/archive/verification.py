@@ -28,7 +28,7 @@ class RestorableRange:
 
 @dataclass(slots=True)
 class TimelineReport:
-    """The result of verifying one archived history of a region: the ranges that can be restored, and any problems."""
+    """The result of verifying one directory (timeline) of the archive: the restorable log ranges, and any problems."""
 
     newest: BackupHead | None = None
     """The header of the newest intact snapshot."""
@@ -51,9 +51,10 @@ async def verify_timeline(
 
     `path` is a scratch file for one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
 
-    Two findings are expected, and aren't reported as problems. One is a gap in the log before a snapshot with which
-    archiving restarted, as it does after a long outage or a change of the recovery key. The other is an incomplete
-    snapshot to which no segment refers, which an interrupted upload leaves.
+    Two findings are normal, and aren't reported as problems. The first is a gap in the log just before archiving
+    restarted from a new snapshot. Archiving restarts after a long outage, or a change of the backups' encryption key
+    (the recovery key). The second is the remainder of an interrupted upload: an incomplete snapshot to which no segment
+    refers.
     """
     report, heads = TimelineReport(), []
     complete = [listed for listed in snapshots if listed.is_complete]

@@ -113,7 +113,7 @@ class LinkChannel:
 
     @property
     def link(self) -> OpenLink:
-        """This link's current record in the replicated state. Raises `LinkDown` if it has been removed or is paused."""
+        """The current stored record of the link to the other region. Raises `LinkDown` for a removed or paused link."""
         link = open_link(self._consensus.view, self.region, keyring=self._keyring, entropy=self._entropy)
         if link is None or not link.record.is_open:
             raise LinkDown("the link has been removed, or is held")
@@ -122,7 +122,8 @@ class LinkChannel:
     async def call(self, payload: bytes) -> bytes:
         """Sends a payload and returns the response. Raises the other region's KmsError, or `LinkDown`.
 
-        The payload may be delivered more than once, and also if this raises.
+        The other region may receive the payload more than once. It may also have received the payload even if this call
+        raises.
         """
         if len(payload) > PAYLOAD_BYTES_MAX:
             raise ValidationException(f"A link's payload has at most {PAYLOAD_BYTES_MAX:,} bytes.")
@@ -145,7 +146,7 @@ class LinkChannel:
                 await connection.stream.aclose()
 
     async def _with_failover(self, request: Callable[[_Connection], Awaitable[T]]) -> T:
-        """Tries the open connection, and then each address once."""
+        """Sends a request to the linked region. Tries the open connection first, and then each known address once."""
         async with self._lock:
             link = self.link
             addresses, held = link.record.peer_addresses, self._connection

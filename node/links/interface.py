@@ -15,9 +15,10 @@ The response is sent once the state that it may depend on is settled (rule L10).
 
 
 class Replicator(Protocol):
-    """Sends this region's state over its links. The coroutines run on the leader, and may be cancelled at any time.
+    """The interface for replicating this region's state to linked regions.
 
-    They are restarted when the link changes, and with backoff after `LinkDown` or a KmsError.
+    Its coroutines run on the Raft leader, and may be cancelled at any time. A coroutine is restarted when its link's
+    stored record changes, and with backoff after raising `LinkDown` or a KmsError.
     """
 
     async def replicate(self, channel: LinkChannel) -> None:

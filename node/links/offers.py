@@ -1,7 +1,8 @@
 """The offers that the operators of two regions exchange to link them (docs/internals/formats.md, "Link offer").
 
-An offer has no secret. It is signed with the key that it contains, and its fingerprint covers that key. So whoever has
-the right fingerprint can trust the whole offer, and the fingerprint stays the same when accounts or addresses change.
+An offer is a self-signed document with a region's public keys, accounts and addresses. It contains no secret. The
+offer's fingerprint covers the signing key, so an operator who has the right fingerprint can trust the whole offer. The
+fingerprint stays the same when accounts or addresses change.
 """
 
 import binascii
@@ -37,7 +38,7 @@ class Offer(Struct, frozen=True, array_like=True):
 
 
 def fingerprint(region: str, region_id: str, to_region: str, keys: LinkKeys) -> str:
-    """Returns the fingerprint of one side of a link, as groups of four hexadecimal digits."""
+    """Returns the fingerprint of a region's identity and public keys for a link, in groups of four hex digits."""
     digits = sha256(msgspec.msgpack.encode((FINGERPRINT_LABEL, region, region_id, to_region, keys))).hexdigest()
     return "-".join(digits[start : start + 4] for start in range(0, FINGERPRINT_DIGITS, 4))
 
@@ -57,7 +58,8 @@ def read_offer(text: str, *, own: RegionRecord, peer_region: str, expected_finge
     """Verifies the signed document (offer) with which `peer_region` proposes a link to this region.
 
     Returns that region's details and the offer's fingerprint. Raises ValidationException. The error omits the actual
-    fingerprint, so that an operator can't just copy it from there instead of getting it from the other region.
+    fingerprint, so that the operator must get the fingerprint from the other region, and can't copy it from the error
+    message.
     """
     offer = _parse(text)
     check_other_region(own, offer.region, offer.region_id)
@@ -77,7 +79,8 @@ def read_offer(text: str, *, own: RegionRecord, peer_region: str, expected_finge
 def check_not_own_fingerprint(own: RegionRecord, link: LinkRecord | None, given: str) -> None:
     """Raises ValidationException if the operator gave this region's fingerprint instead of the other region's.
 
-    That mistake would otherwise look as if somebody had replaced the offer.
+    The fingerprint authenticates the other region's offer to link the two regions. Without this check, the mix-up would
+    look as if an attacker had replaced that offer.
     """
     if link is not None and _digits(given) == _digits(fingerprint(own.region, own.region_id, link.region, link.keys)):
         raise ValidationException(

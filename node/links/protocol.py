@@ -108,7 +108,8 @@ class Session:
     def belongs_to(self, link: OpenLink) -> bool:
         """Whether this connection's handshake is still valid for the current state of the link between the regions.
 
-        It isn't once the link has new keys, or an operator has confirmed the link again, as after a restore.
+        The handshake becomes invalid once the link has new keys, or an operator has confirmed the link again, as after
+        a restore.
         """
         old = self._link
         return (link.here, link.there, link.record.incarnation) == (old.here, old.there, old.record.incarnation)

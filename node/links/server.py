@@ -1,8 +1,9 @@
 """Serves connections from linked regions, on the port of Keycluster's native API (`protocol.py`).
 
-Until its first signature is verified, a client is subject to that port's limits for unauthenticated clients, on
-connections, time and frame size. Such a client can make this node verify one signature, but never create one. An
-authenticated region has a few connections, each with one request in flight.
+A client counts as unauthenticated until its first signature is verified. Until then, the port's limits on connections,
+time and frame size for unauthenticated clients apply. An unauthenticated client can make this node verify one
+signature, but can't make the node sign anything. An authenticated region may have a few connections, each with one
+request in flight.
 """
 
 from collections.abc import Awaitable, Callable
@@ -93,10 +94,11 @@ class LinkServer:
         certificate_sha256: bytes,
         authenticated: Callable[[], Awaitable[None]],
     ) -> None:
-        """Serves a linked region's connection that began with `hello`. Raises KmsError with the reason for closing it.
+        """Serves a connection from a linked region, whose first message was `hello`.
 
-        It calls `authenticated` once the client has proved its identity, and that callback may still reject the
-        connection. The caller must enforce a timeout on the handshake up to that point.
+        The callback `authenticated` runs once the client has proved its identity, and may still reject the connection.
+        The caller must enforce a timeout on the handshake up to that point. Raises KmsError with the reason for closing
+        the connection.
         """
         reader = FrameReader(stream)
         try:
@@ -224,7 +226,11 @@ class LinkServer:
         return link
 
     def _unknown(self, region: str) -> KmsError:
-        """Returns one error for a missing link and a wrong key, so that strangers can't list this region's links."""
+        """Returns the error for a client that claims to be the linked region `region`, but fails to authenticate.
+
+        The error is the same for a missing link and for a wrong key, so that strangers can't discover which regions are
+        linked.
+        """
         return UnrecognizedClientException(
             f"Region {self._region} hasn't accepted this offer of {region}, or has removed the link."
         )

@@ -39,7 +39,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(slots=True)
 class _Health:
-    """The leader's observations of one link."""
+    """The health of one replication link to another region, as the Raft leader has observed it."""
 
     connected: bool | None = None
     """Whether the other region is reachable. None until the first attempt has ended."""
@@ -144,7 +144,10 @@ class RegionLinks:
             await trio.sleep(ACTIVATE_RETRY_S)
 
     def describe(self) -> tuple[admin.RegionLink, ...]:
-        """Describes all links by this node's applied state. Only the leader knows whether they are connected."""
+        """Describes all links to other regions, from this node's copy of the replicated state.
+
+        Only the Raft leader can also report whether each link is connected.
+        """
         own = load_region(self._consensus.view)
         return () if own is None else tuple(self._describe(own, link) for link in load_links(self._consensus.view))
 
@@ -176,7 +179,7 @@ class RegionLinks:
 
 
 def link_warnings(links: tuple[admin.RegionLink, ...]) -> tuple[str, ...]:
-    """Returns a line for each link that needs an operator."""
+    """Returns a warning for each replication link to another region that needs an operator's attention."""
     return tuple(filter(None, map(_warning, links)))
 
 

@@ -1,7 +1,7 @@
 """Anti-entropy: finds the multi-Region keys on which two linked regions disagree, without any Raft write.
 
-For each key, a region sends a hash of the state that it believes the other region's copy to have. The regions then
-exchange the full state of the keys whose hashes don't match.
+For each key, region A sends region B a hash of the state that A expects B's copy to have. If B's actual state has a
+different hash, the two regions exchange the key's full state.
 """
 
 from hashlib import sha256
@@ -57,8 +57,9 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
 def _awaits_offer(shared: MultiRegion, region: str) -> bool:
     """Whether `region` may still be waiting for the ReplicateKey request that creates its copy of the key.
 
-    That is so if the primary, in a third region, has begun to replicate the key to `region`, but the local replica has
-    never heard from `region`. The request may have been lost, so `region` may not have the key.
+    Three regions are involved: the primary's region, this region and `region`. The result is true if the primary has
+    begun to replicate the key to `region`, but this region has never heard from `region` about the key. The primary's
+    request may have been lost, so `region` may lack the key.
     """
     if shared.roster is None or shared.config.primary in (shared.region, region):
         return False
@@ -85,8 +86,9 @@ def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: C
 def _digest(key: KeyRecord, clock: int, link: LinkRecord, peer: LinkPeer) -> bytes:
     """Returns the hash of a multi-Region key's state that two regions compare to detect a disagreement.
 
-    Both sides pass as `clock` the logical clock of the key's copy in the responding region. The hash is salted with a
-    random id that only the key's regions know (its lineage), so that no other region can test guesses about the state.
+    One region requests the comparison, and the other responds. In both regions, `clock` must be the logical clock of
+    the responder's copy of the key. The hash is salted with the key's lineage, a random id that only holders of the key
+    know. So other regions can't use the hash to test guesses about the key's state.
     """
     shared = shared_of(key)
     agreed = (shared.config.rank, sorted(material_ids(key))) if shared.shares_with(link.region, peer.region_id) else ()

@@ -55,9 +55,9 @@ class KeyMessage(Part, frozen=True):
 
 
 class Exchange(Part, frozen=True, tag=1):
-    """A request or response in which a region sends another its state of several multi-Region keys.
+    """A request or response in which one region describes its copies of several multi-Region keys to another region.
 
-    A response may cover only a prefix of the requested keys, but has at least one.
+    A response may cover only the first few of the requested keys, but always covers at least one.
     """
 
     keys: tuple[KeyMessage, ...]
@@ -125,8 +125,8 @@ def request_for(
     """Builds the message that sends a multi-Region key's state to `region`.
 
     If the key doesn't exist here, or `region` isn't entitled to its state, the message has just the account and the key
-    id. `knows_lineage` skips the check of that entitlement. Pass it if `region` has presented the random id (lineage)
-    that only holders of the key know, because the state then reveals nothing new.
+    id. `knows_lineage` skips the check of that entitlement. Set it if `region` has proved that it holds the key, by
+    presenting the key's lineage, a random id that only holders know.
     """
     key = load_key(state, key_id)
     if key is None or not is_related(key, account, None):

@@ -1,7 +1,8 @@
 """Tracks the problems of all multi-Region keys, for `status` and metrics.
 
-They depend on links as well as keys, so the replicated state has no index of them. Each node scans the keys when it
-starts or a link changes, and otherwise reads only those that were written.
+A key's problems depend on the links between regions as well as on the key, so the replicated state has no index of
+problems. Instead, each node scans all keys at start-up and whenever a link changes. Between scans, the node rechecks
+only the keys that were modified.
 """
 
 from collections.abc import Iterable
@@ -57,7 +58,7 @@ class ProblemMonitor:
         self._woken.set()
 
     def counts(self) -> dict[tuple[str, ...], float]:
-        """Returns the number of keys with a problem, by its cause and the other region that it concerns."""
+        """Returns the number of multi-Region keys with problems, grouped by cause and by the other region involved."""
         return {(cause.name.lower(), region): len(rows) for (cause, region), rows in self._keys.items()}
 
     def warnings(self) -> tuple[str, ...]:

@@ -15,7 +15,8 @@ from keycluster.cluster.state_machine.multi_region.settle import finishable_rota
 class Cause(Enum):
     """The kinds of problem that a multi-Region key can have.
 
-    Each value is the explanation and the remedy. The name, in lower case, is a metric's label.
+    Each enum value is a message that explains the problem and its remedy. Each enum name, in lower case, is used as a
+    metric label.
     """
 
     DROPPED = (
@@ -85,9 +86,10 @@ class Problem(NamedTuple):
 
 
 def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
-    """Returns the key's disagreements with its copies in other regions.
+    """Returns the disagreements between a multi-Region key and its copies in other regions.
 
-    It omits those that an update which is still queued may resolve, because they are reported as replication lag.
+    A disagreement is omitted if a queued update may still resolve it. Such cases are reported separately, as
+    replication lag.
     """
     shared = shared_of(key)
     if key.state is KeyState.PENDING_DELETION or is_restoring(state, key.account):
@@ -118,10 +120,10 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
 
 
 def lost_copy_of(key: KeyRecord) -> str:
-    """Returns the region whose loss has left this multi-Region key without any other copy, or "".
+    """Returns the region that had this multi-Region key's last other copy, if that copy was lost. Otherwise returns "".
 
-    It also returns "" for a key that is pending deletion, and for one that still lists other regions, whose loss a
-    different warning reports.
+    The result is also "" if the key is pending deletion, or still lists other regions. A separate warning covers the
+    loss of a region that is still listed.
     """
     shared = shared_of(key)
     return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
@@ -130,7 +132,8 @@ def lost_copy_of(key: KeyRecord) -> str:
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
     """Returns the regions that this region excludes from a multi-Region key, but that a linked region still includes.
 
-    A region is left out if its removal is already queued to be sent to the linked regions that include it.
+    An excluded region is left out if the disagreement is only replication lag: the news of its removal is already
+    queued for the linked regions that disagree.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -196,8 +199,8 @@ def _lacks_material(key: KeyRecord) -> bool:
 def may_be_behind(state: StateReader, key: KeyRecord, backing_key_id: bytes) -> bool:
     """Whether another region's copy of this multi-Region key may have encrypted with material that this region lacks.
 
-    The result is true only if there is a sign of that, such as an unfinished restore or a disagreement between the
-    regions.
+    The result is true only if there is evidence that this region is behind, such as an unfinished restore or a
+    disagreement between the regions.
     """
     shared = key.multi_region
     if shared is None:

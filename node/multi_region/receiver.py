@@ -101,9 +101,10 @@ class KeyReceiver:
         return errors
 
     async def _limit_rate(self, region: str, keys: Sequence[KeyMessage]) -> None:
-        """Waits until the sending region's rate limit allows these messages.
+        """Waits until the rate limit for incoming messages from `region` allows these messages about keys.
 
-        The number of waiting requests is small, because a region's few connections each have only one in flight.
+        Only a few requests can wait here: a linked region has few connections, and each connection carries one request
+        at a time.
         """
         while (free_at := self._busy_until.get(region, -inf) - BURST_S) > trio.current_time():  # noqa: ASYNC110
             await trio.sleep_until(free_at)

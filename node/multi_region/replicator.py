@@ -104,8 +104,8 @@ class KeyReplicator:
     async def _note_comparison(self, region: str) -> None:
         """Records in the Raft log that this leader has compared all multi-Region keys with their copies in `region`.
 
-        It first waits for `region` to acknowledge the updates that are queued for it. That wait is short, so that one
-        stuck key can't keep the comparison from being recorded.
+        Before recording, the leader waits for `region` to acknowledge the queued key updates. The wait has a short
+        timeout, so that one stuck key can't block the record.
         """
         view = self._consensus.view
         if region_version(view) < features.FAILBACK.since or is_compared(view, region, view.applied_term):
@@ -119,9 +119,10 @@ class KeyReplicator:
                 await trio.sleep(RETRY_S)
 
     async def _compare(self, channel: LinkChannel) -> bool:
-        """Compares all keys with the linked region, and exchanges those that differ and aren't queued anyway.
+        """Compares all multi-Region keys with their copies in the linked region, and synchronises the keys that differ.
 
-        Returns whether all of that succeeded.
+        Keys that are already queued for replication are left to the queue. Returns whether both the comparison and the
+        synchronisation succeeded.
         """
         view, link, after, errors = self._consensus.view, channel.link, "", list[KmsError]()
         while True:
@@ -191,10 +192,10 @@ class KeyReplicator:
     async def _exchange(
         self, channel: LinkChannel, keys: list[tuple[AccountId, KeyId]], *, knows_lineage: bool = False
     ) -> list[tuple[KeyMessage, KmsError | None]]:
-        """Sends the linked region the state of as many of `keys` as fit into a request, and merges its responses.
+        """Sends the state of multi-Region keys to the linked region, and merges that region's responses locally.
 
-        That region may respond for only the first few keys. Returns each response with its error, or with None if it
-        was merged.
+        Only as many of `keys` are sent as fit into one request, and the linked region may respond for only the first
+        few. Returns pairs of a key's response and its error. The error is None if the response was merged.
         """
         view, region, link = self._consensus.view, channel.region, channel.link
         requests = messages.batch(
@@ -226,9 +227,10 @@ class KeyReplicator:
         return response
 
     async def catch_up(self, channel: LinkChannel) -> None:
-        """Fetches the linked region's state of every key that either region believes they share, as after a restore.
+        """Fetches the linked region's state of all shared multi-Region keys, for example after a restore from a backup.
 
-        Merging a fetched key also queues it for sending, so the linked region learns this region's state too.
+        A key counts as shared if either region lists it as shared. Each fetched key is also queued for sending, so the
+        linked region learns this region's state too.
         """
         region, after = channel.region, ""
         while page := related_keys(self._consensus.view, region, after=after, limit=KEYS_MAX):
@@ -280,7 +282,7 @@ class KeyReplicator:
                     keys.remove(key)
 
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
-        """Returns the ids of the key's material versions that this region would tell the linked region it already has.
+        """Returns the ids of the key material versions that a request to the linked region would list as already held.
 
         The caller compares this set before and after fetching material. If the set is unchanged, another request would
         fetch nothing new, so the caller can stop.

@@ -91,7 +91,7 @@ class Pkcs11Object:
         return self.object_class is CKO.PUBLIC_KEY and self.stored is not None and self.stored.key_type is not None
 
     def is_sensitive(self, attribute: int) -> bool:
-        """Returns whether the attribute is key material that can't be read."""
+        """Whether this PKCS #11 attribute holds secret key material, which the application isn't allowed to read."""
         if self.attributes.get(CKA.EXTRACTABLE, True) and not self.attributes.get(CKA.SENSITIVE):
             return False
         return attribute in (RSA_SECRETS if self.attributes[CKA.KEY_TYPE] == CKK.RSA else (CKA.VALUE,))
@@ -101,7 +101,7 @@ class Pkcs11Object:
 
 
 def number(template: Template, attribute: int) -> int:
-    """Returns a numeric attribute, or `UNAVAILABLE`."""
+    """Returns the value of a numeric attribute in a PKCS #11 template, or `UNAVAILABLE` if there is no such value."""
     value = template.get(attribute)
     return value if isinstance(value, int) else UNAVAILABLE
 
@@ -191,7 +191,10 @@ def public_key_attributes(key: PublicKey) -> Template:
 
 
 def certificate_attributes(der: bytes) -> Template:
-    """Returns the attributes that follow from a certificate. Only CKA_VALUE, if it can't be parsed."""
+    """Returns the PKCS #11 attributes that are derived from a DER-encoded certificate.
+
+    If the certificate can't be parsed, the result has only CKA_VALUE, the certificate's raw bytes.
+    """
     from cryptography import x509  # noqa: PLC0415  # Slow to import, and every application starts a process.
 
     attributes: Template = {CKA.VALUE: der}

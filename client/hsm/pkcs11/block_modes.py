@@ -19,9 +19,9 @@ BLOCK_BITS: Final = 8 * AES_BLOCK_BYTES
 
 @dataclass(frozen=True, slots=True)
 class BlockMode:
-    """The state of an AES-CBC or AES-CTR operation between two calls.
+    """The state of a multi-part AES-CBC or AES-CTR operation between two PKCS #11 calls.
 
-    It is immutable, so that a call can be repeated with a larger buffer.
+    The state is immutable, so that an application whose output buffer was too small can repeat its call.
     """
 
     key: bytes

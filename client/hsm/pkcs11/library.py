@@ -1,7 +1,8 @@
-"""The PKCS #11 functions: one slot, whose token is a crypto user's view of an HSM cluster.
+"""Implements the PKCS #11 functions, and presents one crypto user's objects in an HSM cluster as a single token.
 
-Each public method has the name of its function, takes the arguments that `rpc.CALLS` lists, and returns the values of
-the response. A method raises `Pkcs11Error`, or an error of `HsmClient`, which `error_for` translates.
+Each public method is named after the PKCS #11 function that it implements. The method takes the arguments that
+`rpc.CALLS` lists, and returns the function's output values. It may raise `Pkcs11Error`, or an error of `HsmClient`,
+which `error_for` translates to a PKCS #11 error.
 """
 
 import hmac
@@ -421,9 +422,10 @@ class Library:
         return ()
 
     def _take(self, function: CKF, handle: int) -> tuple[Session, ActiveOperation]:
-        """Removes the active operation, such as a signature, from its session, and returns both.
+        """Detaches the active operation, such as signing, from a session. Returns the session and the operation.
 
-        PKCS #11 terminates an operation on an error. So the caller puts the operation back only if it is to continue.
+        PKCS #11 requires that an error terminates the operation. So the caller reattaches the operation only if further
+        calls may continue it.
         """
         session = self._session(handle)
         operation = session.operations.pop(function, None)
@@ -469,10 +471,11 @@ class Library:
     def _drive(
         self, steps: Steps[T], respond: Callable[[T], Values], result: bytes | Exception | None = None
     ) -> Values | PendingUse:
-        """Advances `steps`, a generator that yields requests for an HSM, by sending it the last request's `result`.
+        """Runs a PKCS #11 operation until the operation needs an HSM or is finished.
 
-        If it yields another request, this returns a `PendingUse` for the server to send. If it finishes, `respond`
-        converts its return value to the PKCS #11 call's output.
+        `steps` is a generator that yields requests for an HSM, and `result` is the HSM's response to the previous
+        request. If the generator yields another request, that request is returned as a `PendingUse`, to be sent to an
+        HSM. If the generator finishes, `respond` converts the generator's return value to the PKCS #11 call's output.
         """
         if isinstance(result, HsmRefusal) and result.code is HsmCode.KEY_NOT_FOUND:
             raise Pkcs11Error(CKR.KEY_HANDLE_INVALID, "the key was deleted, or is no longer shared with this user")

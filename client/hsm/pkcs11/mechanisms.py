@@ -95,7 +95,11 @@ def mechanism_info(number: int) -> tuple[int, int, int]:
 
 
 def spec_for(requested: RequestedMechanism | None, function: CKF) -> MechanismSpec:
-    """Returns the mechanism's description, if it supports this function and has its parameters."""
+    """Returns this library's description of the PKCS #11 mechanism that an application has requested.
+
+    Raises `Pkcs11Error` unless the mechanism supports `function`, such as signing, and the application has supplied any
+    required parameters.
+    """
     if requested is None:
         raise Pkcs11Error(CKR.ARGUMENTS_BAD)
     spec = MECHANISMS.get(requested.number)
@@ -157,7 +161,10 @@ def ctr_parameters(requested: RequestedMechanism) -> tuple[bytes, int]:
 
 
 def ecdh_point(requested: RequestedMechanism, field_bytes: int) -> bytes:
-    """Returns the peer's uncompressed point. Applications pass it either raw or as a DER OCTET STRING."""
+    """Returns the other party's public key from an application's ECDH parameters, as an uncompressed EC point.
+
+    Applications pass the point either raw or as a DER OCTET STRING.
+    """
     point: bytes
     kdf, shared_data, point = requested.parameters
     if kdf != CKD.NULL or shared_data:

@@ -58,7 +58,10 @@ class ObjectTable:
         return self._token.get(handle) or self._local.get(handle)
 
     def may_be_unlisted(self, handle: int) -> bool:
-        """Whether the handle isn't in the cache but has the form of a token object's, so `refresh` might find it."""
+        """Whether this object handle is missing from the cache, but could belong to an object stored in the HSMs.
+
+        If so, reloading the cache with `refresh` might find the object.
+        """
         return handle >> 60 == 1 and self.get(handle) is None
 
     def expire(self) -> None:
@@ -190,10 +193,10 @@ class ObjectTable:
         return _handle(source.stored)
 
     def _attach(self, created: Pkcs11Object, own: Chosen) -> int | None:
-        """Stores a new public key's attributes (`own`) with the matching private key in the HSMs, to form a pair.
+        """Pairs a newly created public key with the matching private key in the HSMs.
 
-        Returns the public key's handle. Returns None if `created` isn't a public key, or the user owns no matching
-        private key.
+        The public key's attributes, `own`, are stored with the private key. Returns the public key's handle. Returns
+        None if `created` isn't a public key, or the user owns no matching private key.
         """
         if created.object_class is not CKO.PUBLIC_KEY:
             return None
@@ -268,7 +271,7 @@ class ObjectTable:
                     self._local[handle + 1] = replace(public_key, stored=None, session=session)
 
     def destroy_session_objects(self, session: int | None, *, only_private: bool = False) -> None:
-        """Destroys the objects of one session, or of all."""
+        """Destroys the temporary (session) objects of one PKCS #11 session, or of all sessions if `session` is None."""
         for handle, each in self._local.copy().items():
             if session in (None, each.session) and (each.attributes[CKA.PRIVATE] or not only_private):
                 self._destroy_local(handle)
@@ -315,7 +318,7 @@ def _handle(info: ObjectInfo) -> int:
 
 
 def _new_key_attributes(template: Template, key_type: KeyType, public_key: Chosen) -> Attributes:
-    """Returns the stored attributes of a new private or secret key."""
+    """Converts the PKCS #11 template of a new private or secret key to the attributes that the HSMs will store."""
     object_class = CKO.SECRET_KEY if key_type.is_symmetric else CKO.PRIVATE_KEY
     own = templates.chosen({CKA.COPYABLE: True} | template, object_class)
     if key_type is KeyType.HMAC:  # Its material in the tokens has a fixed size.

@@ -1,7 +1,7 @@
 """A session's cryptographic operations, from their Init call to their result.
 
-Hashing and operations with a public key run in this process. So does HMAC with a secret that is only in this
-process. The others yield requests to an HSM.
+Three kinds of operation run in this process: hashing, public-key operations, and HMAC with a secret that only this
+process holds. All other operations yield requests for an HSM to execute.
 """
 
 import hashlib
@@ -161,7 +161,7 @@ def start(
 
 
 def derivation(spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object) -> UseKey:
-    """Returns the request for an ECDH shared secret."""
+    """Builds the request that asks an HSM to derive an ECDH shared secret with the private key `key`."""
     _check_key(CKF.DERIVE, spec, requested, key)
     point = ecdh_point(requested, _key_bytes(key))
     if isinstance(key.public_key, ec.EllipticCurvePublicKey):

@@ -44,17 +44,21 @@ _TEMPLATES: Final = frozenset((CKA.WRAP_TEMPLATE, CKA.UNWRAP_TEMPLATE, CKA.DERIV
 
 
 class Length(NamedTuple):
-    """Takes the place of an output if the caller asked only for its length, or has too small a buffer."""
+    """The length of a PKCS #11 call's output, which is returned in place of the output itself.
+
+    This happens if the application asked only for the length, or supplied too small a buffer.
+    """
 
     value: int
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A PKCS #11 function, and the signatures of its request and response.
+    """Describes a PKCS #11 function in p11-kit's RPC protocol, with the type signatures of its request and response.
 
-    u: number, y: byte, v: version, s: padded string, M: mechanism, A: attribute. The prefix `a` makes an array, and `f`
-    the size of the caller's buffer for one.
+    A signature is a string of type codes: `u` number, `y` byte, `v` version, `s` padded string, `M` mechanism and `A`
+    attribute. The prefix `a` means an array of that type. The prefix `f` means the size of the caller's buffer for such
+    an array.
     """
 
     number: int
@@ -122,7 +126,7 @@ CALLS: Final = {
 
 
 def decode_request(body: bytes, offered_version: int) -> tuple[Call, list[Any]]:
-    """Returns the call and its arguments. Raises only `Pkcs11Error`."""
+    """Decodes a p11-kit RPC request into the PKCS #11 function to call and its arguments. Raises only `Pkcs11Error`."""
     reader = _Reader(body, offered_version)
     try:
         number = reader.u32()
@@ -165,7 +169,7 @@ def _malformed(reason: str) -> Pkcs11Error:
 
 
 class _Reader:
-    """Reads the values of one request. Raises `struct.error` at the end of the body."""
+    """Decodes the values in one p11-kit RPC request. Reading past the request's end raises `struct.error`."""
 
     def __init__(self, body: bytes, offered_version: int) -> None:
         self._body = body

@@ -47,7 +47,7 @@ _DISCARD_BYTES: Final = 1 << 20
 
 
 class TruncatedFrame(Exception):
-    """The input ended within a frame."""
+    """The stream of requests from the application ended in the middle of a message (frame)."""
 
 
 class _QueuedUse(NamedTuple):
@@ -85,7 +85,11 @@ class Server:
         self._is_closed = False
 
     def run(self, requests: BinaryIO) -> None:
-        """Serves until the input ends, and then deletes the session keys. Raises `TruncatedFrame`."""
+        """Serves an application's PKCS #11 calls until the stream `requests` ends.
+
+        The application's temporary (session) keys are then deleted. Raises `TruncatedFrame` if the stream ends in the
+        middle of a message.
+        """
         offered = requests.read(1)
         if not offered:
             return
@@ -191,9 +195,10 @@ class Server:
             self._send(b"".join(responses))
 
     def _response(self, tag: int, call: rpc.Call, run: Callable[[], Values | PendingUse]) -> bytes:
-        """Runs a call, and returns its encoded response or error.
+        """Runs a PKCS #11 call, and returns the encoded response or error.
 
-        If the call needs an operation from an HSM, it queues that and returns b"".
+        If the call needs an HSM to perform a key operation, that operation is queued and b"" is returned. The response
+        is then sent later.
         """
         try:
             result = run()

@@ -137,7 +137,8 @@ def stored_attributes(own: Chosen, public_key: Chosen | None, *, is_session_key:
 def usage_of(template: Template, key_type: KeyType) -> Usage:
     """Returns a new key's permitted operations, from the template's flags such as CKA_SIGN and CKA_DECRYPT.
 
-    If the template sets none of them to true, the key gets all that the template doesn't set to false.
+    If the template sets no such flag to true, the key gets every operation of its key type, except those whose flag is
+    explicitly false.
     """
     if template.get(CKA.EXTRACTABLE):
         raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "keys can't leave the HSMs, so CKA_EXTRACTABLE must be false")
@@ -150,7 +151,7 @@ def usage_of(template: Template, key_type: KeyType) -> Usage:
 
 
 def mechanisms_of(template: Template, key_type: KeyType) -> tuple[int, ...]:
-    """Returns the template's CKA_ALLOWED_MECHANISMS. An empty result means that the key gets the default ones."""
+    """Returns the template's CKA_ALLOWED_MECHANISMS. If the result is empty, the key gets the default mechanisms."""
     listed = template.get(CKA.ALLOWED_MECHANISMS, ())
     if not isinstance(listed, tuple) or len(listed) > MECHANISMS_MAX or any(each >> 32 for each in listed):
         raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, f"a key can list at most {MECHANISMS_MAX} valid mechanisms")

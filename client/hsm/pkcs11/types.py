@@ -16,7 +16,10 @@ Steps: TypeAlias = Generator[UseKey, bytes, T]
 
 
 class Pkcs11Error(Exception):
-    """A failed call. The application gets `code`. A `detail` is also printed, so it must contain no secrets."""
+    """The failure of a PKCS #11 call, for which the application gets the return value `code`.
+
+    The optional message `detail` is printed, so it must contain no secrets.
+    """
 
     def __init__(self, code: CKR, detail: str = "") -> None:
         super().__init__(f"CKR_{code.name}: {detail}" if detail else f"CKR_{code.name}")

@@ -1,11 +1,11 @@
-"""Records whether this region has compared its multi-Region keys with each linked region since they lost contact.
+"""Records whether this region has checked its multi-Region keys against the copies in each linked region.
 
-While they were out of contact, the other region may have promoted its replicas and rotated them. Until the comparison,
-this region may therefore lack key material without knowing it.
+While two regions are out of contact, the other region may promote its replica keys to primaries and rotate them. So
+until the keys are compared again, this region may unknowingly lack key material.
 
-A recorded comparison is valid only in the Raft term of the leader that made it. So a restart of this region invalidates
-it without a write, before any node serves again. The leader also invalidates it when the link fails, and when the
-leader's process resumes from a pause.
+A recorded comparison is valid only during the Raft term in which it was made. Restarting this region begins a new term,
+and so invalidates the comparison without a write, before any node serves again. The leader also invalidates the
+comparison when the link fails, and when the leader's process resumes from a pause.
 """
 
 from typing import ClassVar, Final
@@ -41,10 +41,10 @@ def is_compared(state: StateReader, region: str, term: Term) -> bool:
 
 
 def uncompared_regions(state: StateReader, account: str, term: Term) -> list[str]:
-    """Returns the linked regions that may have key material of this account which this region hasn't heard of.
+    """Returns the linked regions that may have rotated the account's multi-Region keys without this region's knowledge.
 
-    These are the regions whose link is inactive, and those with which the Raft leader of `term` hasn't compared the
-    multi-Region keys since it last lost contact with them.
+    A region is included if the replication link to it is inactive. A region is also included if a comparison of the two
+    regions' keys is outstanding. That comparison must be repeated in each Raft `term`, and after each loss of contact.
     """
     if region_version(state) < features.FAILBACK.since:
         return []

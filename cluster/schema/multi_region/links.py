@@ -51,7 +51,10 @@ class LinkState(StrEnum):
 
 
 class LinkKeys(Record, frozen=True):
-    """One region's public keys for a link to another: to verify its messages, and to wrap key material for it."""
+    """The public keys that one region uses on a replication link to another region.
+
+    One key verifies the owning region's messages. The other key wraps key material that is sent to the owning region.
+    """
 
     signing: bytes  # Ed25519.
     wrap: bytes  # The hybrid of X25519 and ML-KEM-768, for HPKE.
@@ -97,12 +100,12 @@ class LinkRecord(Record, frozen=True):
 
     @property
     def is_open(self) -> bool:
-        """Whether the link may carry messages."""
+        """Whether this replication link to another region is in a state that allows sending and receiving messages."""
         return self.state in (LinkState.SYNCING, LinkState.ACTIVE)
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:
-        """The addresses at which this region connects to the other."""
+        """The network addresses at which this region connects to the linked region."""
         return self.addresses or (() if self.peer is None else self.peer.addresses)
 
     def is_superseded(self, incarnation: int) -> bool:
@@ -116,12 +119,12 @@ class LinkRecord(Record, frozen=True):
         )
 
     def yields_to(self, incarnation: int, *, now: int, version: int) -> bool:
-        """Whether a copy of the linked region, such as a restored one, may take the link over from the known copy.
+        """Whether to accept a new instance of the linked region, such as a restored one, in place of the known one.
 
-        `incarnation` identifies the copy by the time at which its operator accepted or confirmed the link. The later
-        time normally wins, but a stored time in the future doesn't count. Without that exception, a region that
-        confirmed the link while its clocks were a year fast, and was then restored from an older backup, would be
-        refused for a year.
+        Each instance is identified by a timestamp, its `incarnation`: the time at which its operator accepted or
+        confirmed the link. Normally the later timestamp wins. But the known instance also loses if its timestamp is in
+        the future. Otherwise a region whose clocks were once a year fast could be refused for a year after a restore
+        from a backup.
         """
         if self.peer is None or incarnation in (self.peer.incarnation, *self.replaced_incarnations):
             return False
@@ -154,10 +157,10 @@ def load_links(state: StateReader) -> list[LinkRecord]:
 
 
 def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
-    """Returns the link to `region`, if it is active and both regions allow it to replicate the account's keys.
+    """Returns the replication link to `region`, after checking that the link can carry the account's keys.
 
-    Raises ValidationException otherwise. Tenants see that error, so it doesn't reveal whether a link exists for other
-    accounts.
+    The link must be active, and both regions must allow the account on it. Otherwise ValidationException is raised.
+    Tenants see that error, so its message doesn't reveal whether a link exists for other accounts.
     """
     link = load_link(state, region)
     if link is None or link.peer is None or not link.allows(account):

@@ -1,7 +1,8 @@
-"""The rows and rules of multi-Region keys, from version 3 on (docs/internals/decisions/multi-region-keys.md).
+"""The stored records and rules of multi-Region keys (docs/internals/decisions/multi-region-keys.md).
 
-A key's replication state is in its own row (`MultiRegion`). The tables here queue the keys whose state another region
-hasn't acknowledged: one queue for each region and account, oldest first, with each key at most once.
+Multi-Region keys need region version (cluster-wide feature level) 3 or later. A key's replication state is stored with
+the key (`MultiRegion`). The tables here are queues of keys whose latest state another region has yet to acknowledge.
+There is one queue for each region and account, oldest first, with each key at most once.
 """
 
 from collections.abc import Iterator
@@ -73,7 +74,8 @@ def rotates_itself(key: KeyRecord) -> bool:
 def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
     """Whether all of the key's replicas have reported that they have the new material of a pending rotation.
 
-    Regions that a forced promotion of a replica has marked as lost aren't waited for.
+    An operator can force a replica to become the primary, which may mark other regions as lost. Replicas in those
+    regions are ignored.
     """
     shared = key.multi_region
     if shared is None:
@@ -83,9 +85,10 @@ def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
 
 
 def ready_material(key: KeyRecord) -> bytes:
-    """Returns the id of the material to which a multi-Region key is rotating, if this region is ready to use it.
+    """Returns the id of the new material in a multi-Region key's pending rotation, if this region can use the material.
 
-    Returns b"" if this region lacks the material, or must first write it to its archive (its continuous backup).
+    Returns b"" if this region lacks the material, or must first write the material to the archive (the region's
+    continuous backup).
     """
     pending = None if key.multi_region is None else key.backing_key(key.multi_region.config.pending)
     return pending.id if pending is not None and pending.token and not pending.awaits_archive else b""
@@ -106,14 +109,18 @@ def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
 
 
 def is_restoring(state: StateReader, account: AccountId) -> bool:
-    """Whether this region may have lost writes to the account's multi-Region keys, and hasn't fetched them yet."""
+    """Whether this region is still catching up on the account's multi-Region keys, as after a restore from a backup.
+
+    Until the region has fetched any missed writes from its linked regions, those keys may be out of date.
+    """
     return any(link.is_restoring and link.allows(account) for link in load_links(state))
 
 
 def may_lack_admissions(state: StateReader) -> bool:
-    """Whether a restore may have made this region forget some of its keys' replicas.
+    """Whether a restore from a backup may have made this region forget some replicas of its multi-Region keys.
 
-    If so, an operator may remove any region from a key, even one that the key doesn't list.
+    If so, a key's list of regions may be incomplete. An operator may then stop sharing the key with any region, listed
+    or not.
     """
     region = load_region(state)
     if region is None or region.version < features.ROSTERS.since:
@@ -131,7 +138,8 @@ def note_resumed(state: StateWriter, now: ClusterTime) -> None:
 def may_have_lost_keys(state: StateReader, region: RegionRecord, account: AccountId, now: ClusterTime) -> bool:
     """Whether this region may have lost, in a recent restore or recovery, a key that a linked region still has.
 
-    It is true for a limited time afterwards, if any link is allowed to replicate this account's keys.
+    The result is true for a limited time after the restore or recovery, provided that some link to another region may
+    replicate this account's keys.
     """
     is_recent = region.resumed_at > max(0, now - LOSS_SUSPECTED_NS)
     return is_recent and any(link.allows(account) for link in load_links(state))
@@ -156,7 +164,7 @@ def region_key_row(region: str, key_id: str) -> bytes:
 def related_keys(state: StateReader, region: str, *, after: str = "", limit: int) -> list[KeyId]:
     """Returns a page of the ids of multi-Region keys that also exist in `region`, in sorted order.
 
-    The list includes keys from which `region` has been removed, if `region` still has its copy.
+    A key is listed even if it is no longer shared with `region`, as long as `region` still has a copy.
     """
     prefix = region_key_row(region, "")
     rows = state.scan(Table.RELATED_KEYS, prefix=prefix, after=region_key_row(region, after), limit=limit)
@@ -168,7 +176,7 @@ def load_update(state: StateReader, region: str, key_id: KeyId) -> KeyUpdateReco
 
 
 def queue_update(state: StateWriter, region: str, key: KeyRecord, now: ClusterTime, index: LogIndex) -> None:
-    """Queues the key's state to be sent to `region`. If the key is queued already, it keeps its place."""
+    """Queues a multi-Region key for replication to `region`. A key that is already queued keeps its position."""
     queued = load_update(state, region, key.key_id)
     if queued is not None and queued.account != key.account:  # The id belonged to a key that was deleted.
         remove_update(state, region, key.key_id, queued)

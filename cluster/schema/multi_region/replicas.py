@@ -41,7 +41,7 @@ class UpdatePrimaryRegion(Body, frozen=True, tag=234):
 
 
 class PromoteReplica(Body, frozen=True, tag=235):
-    """An operator makes a replica the primary, without the agreement of the current one."""
+    """An operator's command that makes a replica key the primary, without the agreement of the current primary."""
 
     since: ClassVar[int] = features.MULTI_REGION_KEYS.since
 
@@ -58,7 +58,7 @@ class DropReplica(Body, frozen=True, tag=236):
 
 
 class ReadmitReplica(Body, frozen=True, tag=239):
-    """An operator's command that resumes sharing a key with a region that still has a copy of it."""
+    """An operator's command that resumes sharing a multi-Region key with a removed region that still has its copy."""
 
     since: ClassVar[int] = features.ROSTERS.since
 

@@ -1,4 +1,4 @@
-"""The reports in which regions tell each other the state of a multi-Region key, and the command that merges one."""
+"""The reports in which regions tell each other a multi-Region key's state, and the Raft command that applies them."""
 
 from typing import Annotated, ClassVar, Final
 
@@ -12,7 +12,7 @@ from keycluster.cluster.versions import Since
 
 
 class KeyReport(Part, frozen=True):
-    """The state of a multi-Region key, as its region reports it to another."""
+    """A message in which one region describes its copy of a multi-Region key to another region."""
 
     lineage: bytes
     spec: str

@@ -35,7 +35,10 @@ class Stage(IntEnum):
 
 
 class Admission(Record, frozen=True):
-    """One region's entry in a key's list of regions: when it was last added (admitted) and last removed (dropped)."""
+    """One entry in a multi-Region key's list of regions.
+
+    The entry records when a region was last added to the key (admitted), and when it was last removed (dropped).
+    """
 
     region: str
     generation: int = 0  # Rises with each admission, to at least its cluster time. 0 if it is from version 3.
@@ -54,9 +57,9 @@ class Admission(Record, frozen=True):
         return self.stage <= Stage.JOINED and not self.is_dropped
 
     def is_for(self, region_id: str) -> bool:
-        """Whether this entry is for the region with this unique id, and not for another region of the same name.
+        """Whether this entry in a multi-Region key's list of regions refers to the region with this unique id.
 
-        An entry that has no id matches any.
+        The id tells apart regions that have the same name. An entry without an id matches every `region_id`.
         """
         return self.region_id in ("", region_id)
 
@@ -89,8 +92,8 @@ class Roster(Record, frozen=True):
     def expelled(self) -> dict[str, int]:
         """Maps each region that an operator removed from the multi-Region key to the id of that removal.
 
-        Regions that run the older region version 3 don't record removals. If such a primary doesn't list a region, its
-        removal is assumed, with the id 0.
+        A primary that runs with the rules of release 0.3.0 (region version 3) keeps no record of removals. If a region
+        is missing from such a primary's list, that region is assumed to have been removed, with the removal id 0.
         """
         unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
         return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}

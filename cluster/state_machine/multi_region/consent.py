@@ -1,8 +1,9 @@
-"""Decides whether an account lets another region create a replica here, or make a key here the primary.
+"""Decides whether another region may create a replica key in this region, or make a local replica the primary.
 
-By default that is allowed for all accounts that the operators have listed for the link between the regions. An account
-can restrict it by creating an IAM role that is named after the other region. The request is then authorised against
-that role's permissions, although nobody assumes the role. The ARN of the caller in the other region plays no part.
+By default, both requests are allowed for every account that the operators have listed for the link between the regions.
+An account can restrict the requests by creating an IAM role that is named after the other region. Each request is then
+authorised against that role's permissions, although nobody assumes the role. The ARN of the caller in the other region
+plays no part.
 """
 
 from typing import Any, Final
@@ -42,7 +43,7 @@ def check_new_replica(transition: Transition, replica: KeyRecord, offer: Replica
 
 
 def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> dict[str, Any]:
-    """Returns the fields of a new replica's record that hold the key policy which the primary's region has sent.
+    """Converts the key policy that was sent with ReplicateKey to the policy fields of the new replica's stored record.
 
     The users and roles that the policy names must exist in this region.
     """
@@ -88,8 +89,9 @@ def check_lockout(transition: Transition, replica: KeyRecord) -> None:
 def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> None:
     """Raises AccessDeniedException if the account doesn't let `region` make this replica the primary.
 
-    If the account has an IAM role named after `region`, that role must be allowed UpdatePrimaryRegion on the key. If it
-    has none, the request is refused only if the key policy explicitly denies that action to the account's root.
+    If the account has an IAM role named after `region`, that role must be allowed UpdatePrimaryRegion on the key. If
+    there is no such role, the request is refused only if the key policy explicitly denies that action to the account's
+    root.
     """
     role = load_role(transition.state, key.account, ROLE_PREFIX + region)
     subject = _root(transition, key) if role is None else _subject(transition, role)

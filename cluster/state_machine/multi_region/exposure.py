@@ -1,10 +1,11 @@
 """Tracks whether a region that was removed from a multi-Region key may have the key's current material.
 
-That can happen if a third region went on sharing material with the removed one, which is called a *dispute*.
+A removed region can get new material if a third region keeps sharing the key with it. This situation is called a
+*dispute*.
 
-Material is safe if the primary generated it after learning of the removal. Neither the order in which materials arrive
-nor the clocks of different regions can prove that. So at each rotation the primary records the removals that it knows
-of, and material without such a record counts as exposed.
+Key material is safe from the removed region if the primary generated the material after learning of the removal.
+Neither arrival order nor the regions' clocks can prove which came first. So at each rotation, the primary records all
+removals known to it. Material without such a record counts as exposed.
 """
 
 from collections.abc import Iterable
@@ -16,9 +17,10 @@ from keycluster.cluster.types import ClusterTime
 
 
 def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
-    """Returns the key with a note that `regions` may get its material through a third region.
+    """Returns the multi-Region key with a note that `regions` may still receive the key's material indirectly.
 
-    This region doesn't count them among the key's regions, but another of the key's regions does.
+    The local region doesn't share the key with `regions`, but some other holder of the key does. Such a disagreement is
+    called a dispute.
     """
     drops = {one.region: one for one in shared_of(key).disputes}
     drops |= {region: Drop(region, roster_of(key).entry(region).dropped) for region in regions}
@@ -26,7 +28,10 @@ def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
 
 
 def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary key with a record of the regions that had been removed when `material` was generated."""
+    """Returns the primary key with a record of the regions that had been removed before `material` was generated.
+
+    The record later shows that the new material is safe from those former holders of the multi-Region key.
+    """
     drops = _drops(key)
     if not drops:
         return key
@@ -35,9 +40,10 @@ def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRec
 
 
 def exposed_to(key: KeyRecord) -> list[str]:
-    """Returns the regions that were removed from the key, but may have got its current material through a third region.
+    """Returns the regions that were removed from a multi-Region key, but may still have got its current material.
 
-    A region is left out if the primary knew of its removal when it generated that material.
+    A third region may have passed the material on. A removed region is left out if the primary already knew of the
+    removal when the current material was generated.
     """
     shared = shared_of(key)
     if not shared.disputes or not key.backing_keys or key.spec != SYMMETRIC_DEFAULT or key.imported is not None:

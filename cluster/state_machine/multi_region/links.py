@@ -165,7 +165,10 @@ def put_link(state: StateWriter, link: LinkRecord) -> None:
 
 
 def check_other_region(own: RegionRecord, name: str, region_id: str | None = None) -> None:
-    """Raises ValidationException if the other region is this one, a restored copy of it, or has the same name."""
+    """Raises ValidationException if the region to be linked has the same name or unique id as this region (`own`).
+
+    This prevents linking a region to itself, or to a copy restored from its backup.
+    """
     if region_id == own.region_id:
         raise ValidationException("The offer is from this region itself, or from a restored copy of it")
     if name == own.region:

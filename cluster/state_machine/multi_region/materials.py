@@ -1,4 +1,8 @@
-"""Adds key material from another region to a multi-Region key, and makes the primary's choice of it current."""
+"""Stores the key material that a multi-Region key receives from other regions.
+
+The primary key decides which version of the material encrypts new data. This module switches the local copy of the key
+to that version.
+"""
 
 from msgspec.structs import replace
 
@@ -46,9 +50,10 @@ def _with_new_materials(
 
 
 def _follow_config(transition: Transition, key: KeyRecord, materials: list[BackingKey]) -> KeyRecord:
-    """Returns the key with these materials, and the current material and rotation schedule that its primary has chosen.
+    """Returns the multi-Region key with `materials` as its material versions, updated to follow the primary key.
 
-    The key keeps its current material until it has the one that the primary names.
+    The primary chooses the rotation schedule, and the version that encrypts new data. Until the chosen version arrives
+    in this region, the local key keeps using its previous version.
     """
     config, has_roster = shared_of(key).config, shared_of(key).roster is not None
     key = replace(key, rotation_period_days=config.rotation_period_days, rotation_next=config.rotation_next)

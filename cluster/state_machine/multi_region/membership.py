@@ -43,7 +43,10 @@ def with_entry(key: KeyRecord, region: str, **fields: object) -> KeyRecord:
 
 
 def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: ClusterTime) -> KeyRecord:
-    """Returns the key with `region` added to its regions, overriding every removal of it that is known here."""
+    """Returns the multi-Region key with `region` added to the regions that share the key.
+
+    The addition overrides all locally known removals of `region` from the key.
+    """
     shared, known = shared_of(key), roster_of(key).entry(region)
     # M1. Otherwise: B's replica is deleted, and A offers another while its clocks are slow. The old entry wins the
     # merge, so B stays gone.
@@ -55,8 +58,9 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
 def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
     """Returns the sort key that decides which configuration of a multi-Region key wins if regions disagree.
 
-    A configuration names the primary region, the current material and the rotation schedule. One whose author was
-    removed from the key while it was the primary loses to all others, even after that region is added again.
+    A configuration names the primary region, the current material and the rotation schedule. If a primary region is
+    removed from the key, the configurations from its time as primary lose to all others. They still lose after that
+    region is added again.
     """
     # M6. With the rank alone: A drops B, B promotes itself, and C, which has missed the drop, follows B. C reports that
     # higher rank, and A steps down for the region that it has dropped. Without `is_alone` and `tenure`, the same
@@ -68,9 +72,10 @@ def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Ran
 def with_senders_entry(
     state: StateReader, key: KeyRecord, report: KeyReport, *, region: str, region_id: str
 ) -> KeyRecord:
-    """Returns the key after merging what the reporting region says about its own membership.
+    """Returns the multi-Region key, updated with the statement in `report` about whether its sender holds the key.
 
-    The region can accept a replica or reveal that it was removed, but can't add itself again.
+    The sender, `region`, can report that it has accepted a replica, or that it was removed from the key. A removed
+    region can't use a report to rejoin.
     """
     roster = roster_of(key)
     known = roster.entry(region)
@@ -92,9 +97,10 @@ def with_senders_entry(
 
 
 def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
-    """Whether to believe a region's claim that it was added to the key, although this region never heard of that.
+    """Whether to believe another region's claim to be a member of a multi-Region key, without a local record of that.
 
-    The region that added it may have been lost, or this region restored from an earlier backup.
+    The record can be missing for two reasons. The primary that added the claimant may have been lost before telling
+    this region. Or this region may have been restored from a backup that predates the addition.
     """
     roster, link = roster_of(key), load_link(state, claim.region)
     # M7. If no claim counted: A replicates to C, and is lost before B hears of it. B is promoted, and rotates without
@@ -107,11 +113,11 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether `region` already knew that it had been added to the multi-Region key when it wrote `report`.
+    """Whether `region` wrote `report` after learning that it had been added to the multi-Region key.
 
-    If `region` was added several times, the latest addition counts. The list of regions in an earlier report can't be
-    trusted. That report may date from a time when `region` was removed from the key, and had in turn removed all other
-    regions from its own copy.
+    If `region` was added several times, the latest addition counts. Only a report from after that point has a
+    trustworthy list of the key's regions. Before then, `region` may have been excluded from the key, and may have
+    removed all other regions from its own list.
     """
     if report.roster is None:
         return True
@@ -120,7 +126,10 @@ def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, regio
 
 
 def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *, region: str) -> KeyRecord:
-    """Returns the key after merging what the reporting region says about the membership of all other regions."""
+    """Returns the multi-Region key after merging the list of the key's regions that `region` has sent in `report`.
+
+    The sender's entry about itself is handled separately, by `with_senders_entry`.
+    """
     shared, roster = shared_of(key), roster_of(key)
     if report.roster is not None:
         ours, theirs = (roster, shared.config), (report.roster, report.config)
@@ -166,11 +175,12 @@ def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Itera
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
-    """Returns a received entry of a key's list of regions, corrected if it falsely credits this region (`here`).
+    """Returns a received membership entry of a multi-Region key, without any unconfirmed claim about this region.
 
-    An entry describes one region, and its `sponsor` field says who added that region to the multi-Region key. If the
-    sponsor is `here`, but the locally stored entry `known` doesn't confirm that, the sponsor is changed to the entry's
-    own region. Otherwise this region would pass the entry on, and others would trust it as this region's decision.
+    An entry describes one member region, and its `sponsor` field names the region that added the member. If the sponsor
+    is the local region (`here`), the locally stored entry (`known`) must confirm the claim. If it doesn't, the member
+    is recorded as its own sponsor. Without this correction, the local region would forward the entry, and other regions
+    would take it for the local region's own decision.
     """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
@@ -178,9 +188,10 @@ def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
 
 
 def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the region that sent `report` will share the key only with regions that this region accepts too.
+    """Whether the sender of `report` will share the multi-Region key only with regions that this region also accepts.
 
-    A removed region in the sender's list is tolerated if the sender will accept that removal on hearing of it.
+    The sender may still list a region that was removed from the key. That counts as agreement if the sender will apply
+    the removal once informed.
     """
     if report.roster is None:
         return True
@@ -190,9 +201,9 @@ def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
 
 
 def lists_more(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether this region shares the key with a region that is missing from the members in another region's `report`.
+    """Whether this region shares the multi-Region key with a region that the sender of `report` doesn't list.
 
-    If so, material from the report's sender could reach, through this region, a region that the sender has removed.
+    If so, this region could pass the sender's key material on to a region that the sender has removed from the key.
     """
     return report.roster is not None and not {*roster_of(key).listed} <= {*report.roster.listed}
 
@@ -209,10 +220,10 @@ def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
-    """Whether an entry from another region's report fits into the key's list of regions, within the size limits.
+    """Whether a multi-Region key's list of regions (`roster`) has capacity for an entry from another region's report.
 
-    The caller skips an entry that doesn't fit, instead of rejecting the report. Otherwise a region could block its own
-    removal, by adding so many entries that the reports which carry the removal are rejected.
+    If not, the caller skips the entry, but accepts the rest of the report. Rejecting whole reports would let a hostile
+    region block its own removal: it could fill the list, so that every report announcing the removal would be rejected.
     """
     # M13. Otherwise: a stolen B fills A's and C's rosters with different invented regions. Their union is too large, so
     # C refuses the report in which A drops B.

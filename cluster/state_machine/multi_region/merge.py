@@ -1,4 +1,4 @@
-"""Merges another region's state of a multi-Region key into the local copy, or handles the key's absence there.
+"""Updates the local copy of a multi-Region key when another region describes its own copy, or reports having none.
 
 Comments cite the numbered rules of docs/internals/decisions/multi-region-keys.md, and call example regions A, B and C.
 """
@@ -38,9 +38,9 @@ from keycluster.cluster.wire.errors import AlreadyExistsException, NotFoundExcep
 
 
 def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Returns the key after merging another region's report of its own copy.
+    """Returns the local copy of a multi-Region key after merging `report`, which describes another region's copy.
 
-    Raises KmsError if the report offers a replica that this region refuses.
+    Raises KmsError if the report carries a ReplicateKey request that this region refuses.
     """
     before = shared_of(key)
     if report.roster is None:
@@ -97,10 +97,10 @@ def _listed_only_by_sender(key: KeyRecord, report: KeyReport) -> list[str]:
 
 
 def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:
-    """Accepts another region's ReplicateKey for a key that still exists here, which makes it a replica again.
+    """Accepts another region's ReplicateKey for a key that still exists here, and makes the local key a replica again.
 
-    Raises AlreadyExistsException if the existing key differs from the requested replica. It isn't changed to match,
-    because the caller of ReplicateKey has no permissions in this region.
+    Raises AlreadyExistsException if the local key differs from the requested replica. The local key isn't changed to
+    match the request, because the caller of ReplicateKey has no permissions in this region.
     """
     offer, own = report.offer, roster_of(key).entry(before.region)
     is_new = not before.is_member if report.roster is None else own.stage is Stage.OFFERED
@@ -141,11 +141,13 @@ def _merge_members_state(
 
 
 def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Returns the multi-Region key, updated for a report in which another region agrees on its primary and material.
+    """Returns the multi-Region key, updated after another region has reported the same primary and current material.
 
-    If the report's sender is the previous primary, the change of primary now counts as acknowledged. If this region has
-    all of the sender's key material, two more updates apply. The local key, if it is a new replica, becomes usable. And
-    the sender, if it was marked as lost, loses that mark, so that rotations wait for it again.
+    If the report's sender is the previous primary, the change of primary now counts as acknowledged.
+
+    Two more updates apply if this region has all of the sender's key material. First, a newly created local replica
+    becomes usable. Second, a sender that was marked as lost counts as live again, so future rotations wait until the
+    sender has the new material.
     """
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
@@ -161,10 +163,10 @@ def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyRepor
 
 
 def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Returns the key with `report` stored as the latest known state of its copy in the sending region.
+    """Returns the multi-Region key with `report` stored as the latest known state of the sending region's copy.
 
-    A report that is older than the stored one is ignored. The exception is a sender that has since been restored from a
-    backup, because its state really has gone back.
+    A report that is older than the stored report is ignored, unless the sender has since been restored from a backup.
+    In that case the older state really is the sender's current state.
     """
     shared, region = shared_of(key), body.region
     known, roster = shared.related_in(region), report.roster
@@ -193,7 +195,7 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
 
 
 def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
-    """Returns the key, updated for another region's response that it has no copy of the key or refuses a replica."""
+    """Returns the multi-Region key, updated after another region reported having no copy, or refused to create one."""
     before, region = shared_of(key), body.region
     known, entry = before.related_in(region), roster_of(key).entry(region)
     if body.refusal is not None:
@@ -213,10 +215,10 @@ def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport
 
 
 def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> bool:
-    """Whether a region that reports having no copy of the key is known to have deleted its copy on purpose.
+    """Whether another region's missing copy of a multi-Region key is known to have been deleted on purpose.
 
-    If not, a restore may have lost the copy. It is then marked as missing, and its region remains one of the key's
-    regions.
+    Otherwise that region may have lost the copy in a restore from a backup. The caller then marks the copy as missing,
+    but keeps the region in the key's list of regions.
     """
     known, entry = shared_of(key).related_in(body.region), roster_of(key).entry(body.region)
     # M9. Otherwise: A's deletion waits for B's replica. B is rolled back to before that replica, and doesn't notice.
@@ -231,9 +233,10 @@ def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyRep
 def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
     """Returns the multi-Region key, updated for a change in the list of regions that hold it.
 
-    A former primary takes its role back if its successor's key is gone. When a region leaves, the ids of material that
-    was imported only elsewhere are forgotten. A deletion that was waiting for replicas is put on hold if they left
-    without being deleted.
+    Three adjustments may apply. If this key was handing the role of primary to a replica that is now gone, this key
+    becomes the primary again. If a region has left the list, this key forgets the ids of material that was imported
+    only in other regions. If this key is in PendingReplicaDeletion, and its replicas have left the list without being
+    deleted, the key's own deletion is put on hold.
     """
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)
@@ -272,7 +275,7 @@ def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
 def retaken_role(shared: MultiRegion) -> dict[str, object]:
     """Returns the configuration changes with which a former primary key takes the role of primary back.
 
-    They are for the case that the replica which UpdatePrimaryRegion chose as the new primary no longer exists.
+    The changes are needed if UpdatePrimaryRegion chose a replica as the new primary, and that replica no longer exists.
     """
     successor = shared.config.primary
     refusal = Refusal(successor, NotFoundException.code, f"The replica in {successor} doesn't exist any more.")

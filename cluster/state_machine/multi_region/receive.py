@@ -1,8 +1,9 @@
 """Applies the messages in which other regions report their state of a multi-Region key.
 
-Messages may be repeated, late or reordered. So the claim that the sender has no copy of the key, or refuses a replica,
-is believed only in a response to this region's own request, and only if the key hasn't been queued for sending again
-since that request was built. In any other message, the claim just makes this region send a new request.
+Messages may be repeated, late or reordered. So two negative claims need proof of freshness: that the sender has no copy
+of the key, and that the sender refuses to create a replica. Such a claim is believed only in the response to a request
+that carried this region's latest update of the key. In any other message, the claim just makes this region send a new
+request.
 """
 
 from typing import Final
@@ -94,7 +95,10 @@ def receive_key_report(transition: Transition, body: ReceiveKeyReport) -> KeyEve
 
 
 def _senders_link(transition: Transition, body: ReceiveKeyReport) -> LinkRecord:
-    """Returns the link over which the message came. Raises KmsError if it has been closed or has another peer now."""
+    """Returns the replication link over which another region's message arrived.
+
+    Raises KmsError if the link has since been closed, or now leads to a different peer.
+    """
     link = load_link(transition.state, body.region)
     if link is None or link.peer is None or not link.is_open or not link.allows(body.account):
         raise AccessDeniedException(f"Region {transition.region.region} has no open link for account {body.account}.")
@@ -114,10 +118,10 @@ def _merge(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> Ke
 def _must_ask(
     transition: Transition, key: KeyRecord, merged: KeyRecord, body: ReceiveKeyReport, *, is_current: bool
 ) -> bool:
-    """Whether this region must send a follow-up request about the key to the region whose message it has just merged.
+    """Whether another region's message about a multi-Region key requires a follow-up request to that region.
 
-    It must, for example, to fetch more key material, or to verify a message that may be stale. `is_current` says that
-    the message is the response to this region's latest update of the key.
+    A follow-up is needed, for example, to fetch more key material, or to verify a message that may be stale.
+    `is_current` says that the message is the response to this region's latest update of the key.
     """
     shared, region = shared_of(merged), body.region
     if body.report is None:  # Two regions that won't report to each other must not take turns at asking.
@@ -140,11 +144,11 @@ def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]
 
 
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
-    """Stores `merged`, the key after another region's report was merged into it. Returns any event to audit.
+    """Stores a multi-Region key (`merged`) that another region's message has updated. Returns any event to audit.
 
-    If UpdatePrimaryRegion has chosen the local replica and `may_decide` is true, the replica first accepts or refuses
-    becoming the primary. A new replica is deleted instead of stored if it has no key material yet and the primary no
-    longer lists it.
+    There are two special cases. If UpdatePrimaryRegion has chosen the local replica and `may_decide` is true, the
+    replica first accepts or refuses becoming the primary. If the local replica is still waiting for its first key
+    material, but the primary no longer lists this region, the replica is deleted.
     """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:
@@ -162,7 +166,7 @@ def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent |
     """Returns the audit event for the most important change that another region's message made to a key, or None.
 
     `key` and `merged` are the multi-Region key before and after the message. `received` is the key's configuration just
-    after the merge, before this region decided on any request in it to become the primary.
+    after the merge, before this region accepted or refused any request to become the primary.
     """
     primary, handover = received.primary, received.handover
     # The replay after a restore needs the drops that this region has learnt, as much as its own.
@@ -188,17 +192,17 @@ def _dropped(key: KeyRecord) -> dict[str, int]:
 
 
 def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:
-    """Whether a replica key that already had material has gained a new version of it between `before` and `after`.
+    """Whether a replica key was rotated: it had key material in `before`, and has an additional version in `after`.
 
-    The replica's region bills that as a key rotation, as the primary's region does.
+    The replica's region bills each such rotation, as the primary's region does.
     """
     return bool(before.backing_keys) and len(bound_ids(after)) > len(bound_ids(before))
 
 
 def _acknowledge(transition: Transition, body: ReceiveKeyReport) -> bool:
-    """Removes the key from the queue of updates for the sending region, if the message acknowledges the latest update.
+    """Removes a multi-Region key from the outgoing replication queue if the message acknowledges its latest update.
 
-    Returns whether it was removed.
+    Only the queue for the region that sent the message is affected. Returns whether the key was removed.
     """
     queued = load_update(transition.state, body.region, body.key_id)
     if queued is None or queued.index != body.acknowledges:
@@ -266,8 +270,9 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
 def _decide_handover(transition: Transition, key: KeyRecord, previous: str) -> KeyRecord:
     """Returns this replica after it has accepted or refused becoming the primary through UpdatePrimaryRegion.
 
-    If the account's policies, the key's state or a missing link rule that out, the region `previous` becomes the
-    primary again.
+    The replica refuses if the account's policies or the key's state forbid the change. It also refuses if it lacks
+    imported key material, or a replication link to one of the key's regions. After a refusal, the region `previous`
+    becomes the primary again.
     """
     now, here, arn = transition.now, transition.region.region, transition.arn(key)
     try:

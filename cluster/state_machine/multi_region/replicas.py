@@ -1,4 +1,4 @@
-"""Applies ReplicateKey and UpdatePrimaryRegion, and the operator's commands for a region that is lost."""
+"""Applies ReplicateKey, UpdatePrimaryRegion, and the commands with which an operator handles the loss of a region."""
 
 from typing import Final
 
@@ -138,7 +138,8 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
 def _check_member(transition: Transition, key: KeyRecord) -> None:
     """Raises KMSInvalidStateException if the multi-Region key's other regions have removed this region from the key.
 
-    The error ends once an operator readmits this region there, or removes those regions from the local copy.
+    An operator can clear the error in two ways: by readmitting this region in the other regions, or by removing the
+    other regions from the local copy of the key.
     """
     shared = shared_of(key)
     if shared.others and not shared.is_member:
@@ -158,7 +159,7 @@ def _admit(transition: Transition, key: KeyRecord, link: LinkRecord, stage: Stag
 
 
 def creation_actions(offer: ReplicaOffer) -> tuple[str, ...]:
-    """Returns the actions that identity policies must allow for a new replica."""
+    """Returns the IAM actions that a principal must be allowed in order to create the replica key in `offer`."""
     return ("kms:CreateKey", "kms:TagResource") if offer.tags else ("kms:CreateKey",)
 
 
@@ -200,11 +201,12 @@ def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> 
 
 
 def _blocks_handover(shared: MultiRegion, successor: str) -> str:
-    """Returns a region that must acknowledge an earlier update before the primary can move to `successor`, or "".
+    """Returns a region for which UpdatePrimaryRegion must wait before making `successor` the primary, or "" if none.
 
-    All of the key's regions must know that `successor` has a replica, or they would ignore its messages. And the
-    previous primary must know that this key became the primary. If it didn't, and this key were deleted after the move,
-    it could make itself the primary again.
+    Two acknowledgements are required. First, every region of the key must know that `successor` has a replica, because
+    messages from unknown replicas are ignored. Second, the region that was the primary before the local region must
+    know that its own handover succeeded. Otherwise that earlier primary could take the role back if the local key were
+    later deleted.
     """
     if {*shared.disputed} & {*shared.related_in(successor).members}:
         return successor
@@ -220,9 +222,10 @@ def _blocks_handover(shared: MultiRegion, successor: str) -> str:
 
 
 def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
-    """Returns the key's other regions to which this region has no link that replicates the key's account.
+    """Returns the regions that hold a copy of this multi-Region key, but to which this region can't replicate.
 
-    Regions that a forced promotion has marked as lost are left out.
+    Replication needs a link to the region that allows the key's account. Regions are left out if they were marked as
+    lost when an operator forced a replica to become the primary.
     """
     shared = shared_of(key)
 
@@ -263,11 +266,12 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 
 
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
-    """Removes (drops) a region from a multi-Region key, so that it gets no more key material.
+    """Removes (drops) a region from a multi-Region key, so that the removed region gets no more key material.
 
-    Normally only the primary can do that, with two exceptions. A replica can remove a region that it doesn't count as a
-    member, if that region has a copy of the key or another member lists it. And a key restored from a backup can remove
-    any region, because the backup may predate that region's replica, or this key's promotion to primary.
+    Normally only the primary can remove a region. There are two exceptions. First, a replica can remove a region that
+    is missing from the replica's own list, yet has a copy of the key or is listed by another member. Second, a key
+    restored from a backup can remove any region, because the backup's list of regions and its primary may both be out
+    of date.
 
     If a removal is repeated after a restore, `drop_id` is the id of the original removal.
     """
@@ -297,10 +301,11 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
 def _may_start_deletion(transition: Transition) -> bool:
     """Whether removing a primary's last replica may start the waiting period of the primary's scheduled deletion.
 
-    Removing a replica revokes access, so any one operator may do it, even with a restricted access key. But if the
-    replica's region is lost, the deletion would destroy the key's last copy. So this is false for a restricted access
-    key, and in a region that requires M-of-N approval. It is also false while removals are repeated after a restore,
-    because the original may have been such a case. This is rule C1 of docs/internals/decisions/custody.md.
+    Removing a replica revokes access, so a single operator may do so, even with a restricted access key. Starting the
+    deletion needs more authority, because the primary may be the key's last surviving copy. So the result is false if
+    the operator's access key is restricted, or if the region requires M-of-N approval. The result is also false while
+    removals are replayed after a restore, because the original caller may have lacked that authority. This is rule C1
+    of docs/internals/decisions/custody.md.
     """
     if transition.version < features.CUSTODY.since:
         return True
@@ -309,9 +314,10 @@ def _may_start_deletion(transition: Transition) -> bool:
 
 
 def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:
-    """Resumes sharing a key with a linked region that still has a copy of it. Idempotent.
+    """Resumes sharing a multi-Region key with a removed region that still has its copy. Idempotent.
 
-    It is allowed on a replica too, because the region with which sharing has stopped may be the primary's.
+    The command works on a replica as well as on the primary, because the region to readmit may be the one that holds
+    the primary.
     """
     key = _multi_region_key(transition, body.key_id)
     check_not_restoring(transition.state, key)
@@ -329,9 +335,9 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
 
 
 def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.AcceptSingleCopyResponse:
-    """Clears the warning that a key has lost its last copy in another region.
+    """Dismisses the warning that a multi-Region key no longer has a copy in any other region.
 
-    Idempotent. A later loss is reported again.
+    Idempotent. The warning returns if the key gains another copy and loses that one too.
     """
     key = _multi_region_key(transition, body.key_id)
     transition.put_key(with_shared(key, lost_copy=""), replacing=key)

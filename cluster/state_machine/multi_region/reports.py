@@ -45,11 +45,12 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 
 
 def _reported_config(shared: MultiRegion) -> KeyConfig:
-    """Returns the key's configuration (its primary, regions and current material) to send to other regions.
+    """Returns a multi-Region key's configuration (its primary, regions and current material) to send to other regions.
 
-    If this region was removed from the key, it returns a placeholder that loses against every other configuration. The
-    reason is that regions that still run with the rules of release 0.3.0 (region version 3) ignore removals. If the
-    removed copy were promoted to primary, a newly linked region with those rules would accept it as the primary.
+    If this region was removed from the key, the result is a placeholder that every other configuration overrides. This
+    protects regions that still run with the rules of release 0.3.0 (region version 3), which ignore removals. Without
+    the placeholder, a removed region could promote its own copy, and such an older region, if newly linked, would
+    accept that copy as the primary.
     """
     if shared.roster is None or shared.is_member:
         return shared.config
@@ -58,7 +59,7 @@ def _reported_config(shared: MultiRegion) -> KeyConfig:
 
 
 def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
-    """Whether `key` is a multi-Region key of `account`, and a copy of the key that `report`, if given, describes."""
+    """Whether `key` is a multi-Region key of `account`. If a `report` is given, it must describe a copy of `key`."""
     if key.multi_region is None or key.account != account:
         return False
     mine = key.multi_region.lineage, key.spec, key.usage, key.origin
@@ -68,8 +69,8 @@ def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
 def counter_max(version: int, now: ClusterTime) -> int:
     """Returns the highest value accepted for counters, such as revision numbers, in another region's report of a key.
 
-    The higher counter wins a conflict, so a value at a fixed limit could never be overridden. The limit therefore rises
-    with time.
+    The higher counter wins a conflict. With a fixed limit, a region could report the maximum, and no later update could
+    override that report. The limit therefore rises with time.
     """
     return (
         TIME_MAX if version < features.REPORT_COUNTER_LIMIT.since else TIME_MAX - (TIME_MAX - now) // _COUNTER_STEP_NS
@@ -79,7 +80,7 @@ def counter_max(version: int, now: ClusterTime) -> int:
 def check_report(report: KeyReport, *, most: int) -> None:
     """Raises ValidationException if another region's report of a key is malformed, or has a counter above `most`.
 
-    This keeps a bug in that region from crashing this one when it stores the report.
+    Without this check, a bug in the sending region could crash the local nodes when they store the report.
     """
     config = report.config
     members, handover = config.members, config.handover

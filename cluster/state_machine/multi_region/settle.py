@@ -69,8 +69,8 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
 def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
     """Migrates a multi-Region key's record to the format with a roster (the list of its added and removed regions).
 
-    It does nothing until the region has upgraded to a version with that format. Migration is lazy: each key is
-    converted when it is next written.
+    The key is returned unchanged until the local region has upgraded to a version that supports rosters. Migration is
+    lazy: each key is converted when it is next written.
     """
     shared = shared_of(key)
     if region.version < features.ROSTERS.since or shared.roster is not None:
@@ -85,12 +85,14 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
-    """Returns the key with `config.members` recomputed from its roster, the record of added and removed regions.
+    """Returns the multi-Region key with its list of regions (`config.members`) recomputed from its roster.
 
-    The primary's region is always included, and so is the previous primary's during UpdatePrimaryRegion. If the key is
-    the primary, the configuration also gets a higher revision, because regions that still run with the rules of release
-    0.3.0 learn of members only that way. The revision stays the same if `may_configure` is false, which means that a
-    restore may have lost a later revision.
+    The roster is the key's record of added and removed regions. The list always includes the primary's region and,
+    during UpdatePrimaryRegion, the previous primary's region.
+
+    On a primary key, a changed list also raises the configuration's revision number. Regions that run with the rules of
+    release 0.3.0 would otherwise miss the change. Pass `may_configure=False` to keep the number, if a restore from a
+    backup may have lost a later revision.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -112,25 +114,29 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
 def obtainable_pending(key: KeyRecord) -> bytes:
     """Returns the id of the material to which the key is about to rotate, or b"" if this region lacks that material.
 
-    Callers use it after a region has left the multi-Region key, perhaps with the only copy of that material. A result
-    of b"" makes them abandon the rotation. That is safe, because nothing was encrypted with the material yet.
+    This is called after a region has left the multi-Region key, perhaps with the only copy of the new material. If the
+    result is b"", the caller abandons the rotation. Abandoning is safe, because the new material hasn't encrypted
+    anything yet.
     """
     pending = shared_of(key).config.pending
     return pending if key.backing_key(pending) is not None else b""
 
 
 def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
-    """Returns the key with its current and pending material's ids copied to the configuration that replicas follow."""
+    """Returns the primary key with the ids of its current and pending key material published to its replicas.
+
+    The ids are written to the configuration that all regions of the multi-Region key share.
+    """
     held, pending = [one.id for one in key.held], shared_of(key).config.pending
     current = key.current.id if key.backing_keys else b""
     return with_config(key, now, current=current, pending=pending if pending in held else next(iter(held), b""))
 
 
 def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary key with a note that tells its replicas to erase `material`, which is pending rotation.
+    """Returns the primary key with a note that tells its replicas to erase `material`, which is awaiting a rotation.
 
-    The key is returned unchanged while this region catches up after a restore, because the material may have encrypted
-    data since the backup.
+    The key is returned unchanged while this region catches up after a restore from a backup. The rotation may have
+    completed after that backup, so the replicas may need the material to decrypt data.
     """
     pending = shared_of(key).config.pending
     # M8. Otherwise: A rotates to imported material, and is restored from before that. A caller deletes the material as
@@ -182,10 +188,11 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 
 
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
-    """Returns the multi-Region key without its notes of disagreements about membership (disputes) that have ended.
+    """Returns the multi-Region key with its resolved disputes removed.
 
-    A dispute notes that this region doesn't count some region X among the key's regions, while a third region still
-    shares the key with X. The dispute ends when X is added again, or leaves the key without an operator removing it.
+    A dispute records a disagreement about some region X: the local region excludes X from the key, but a third region
+    still shares the key with X. The dispute is resolved when X is added again, or leaves the key other than by an
+    operator's removal.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
@@ -199,9 +206,10 @@ def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
 
 
 def _note_lost_copy(key: KeyRecord, before: KeyRecord) -> KeyRecord:
-    """Returns the key with a note of the region whose loss has left it without a copy elsewhere, for a warning.
+    """Returns the multi-Region key, marked for a warning if its last copy in another region has just been lost.
 
-    Nothing is noted if that region's copy was deleted on purpose. The note is cleared once another copy exists.
+    The mark names the region that had that copy. A copy that was deleted on purpose causes no mark. The mark is cleared
+    once another copy exists.
     """
     shared = shared_of(key)
     if shared.roster is None or _other_copies(shared):
@@ -228,8 +236,8 @@ def _is_offering(shared: MultiRegion, region: str) -> bool:
 def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
     """Whether this region has the current and the pending key material that the multi-Region key's configuration names.
 
-    A replica that has just become the primary may still have to fetch that material. Until then, it must not overwrite
-    the ids in the configuration with those of the material that it has.
+    A replica that has just become the primary may still have to fetch that material. Until the material arrives, the
+    new primary must not overwrite the configuration with the ids of its own, older material.
     """
     config = shared_of(key).config
     known = (b"", *(one.id for record in (key, before) if record is not None for one in record.backing_keys))
@@ -237,9 +245,10 @@ def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
 
 
 def finishable_rotation(key: KeyRecord) -> bytes | None:
-    """Returns the id of a pending rotation's new material if the key can start to encrypt with it, or else None.
+    """Returns the id of a pending rotation's new key material if the rotation can complete now, or else None.
 
-    That requires that the replicas have the material, and that it isn't waiting to be backed up to the archive.
+    The rotation must wait until the key's replicas have the material, and until any required backup of the material to
+    the region's archive is done.
     """
     for held in key.held:
         if held.is_bound and not held.awaits_archive and replicas_have(key, held.id):
@@ -250,8 +259,8 @@ def finishable_rotation(key: KeyRecord) -> bytes | None:
 def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
     """Returns the multi-Region key with the state and date of its scheduled deletion brought up to date.
 
-    A primary stays in PendingReplicaDeletion while it has replicas. Its waiting period begins once it has none left, or
-    once another region has become the primary.
+    A primary stays in PendingReplicaDeletion while it has replicas. The deletion's waiting period begins once no
+    replica is left, or once another region has become the primary.
     """
     shared = shared_of(key)
     if key.state not in DELETION_STATES:
@@ -276,9 +285,10 @@ def announces_deletion(key: KeyRecord, version: int) -> bool:
 
 
 def _regions_to_inform(key: KeyRecord, before: KeyRecord | None) -> list[str]:
-    """Returns the other regions to notify of a write to a multi-Region key: all that held it before or after the write.
+    """Returns the other regions to notify of a write to a multi-Region key.
 
-    If this region still runs with the rules of release 0.3.0 (region version 3), a replica notifies only the primary.
+    These are all regions that held the key before or after the write. But if this region still runs with the rules of
+    release 0.3.0 (region version 3), a replica notifies only the primary.
     """
     states = [shared_of(record) for record in (key, before) if record is not None]
     regions = {states[0].config.primary}

@@ -1,7 +1,8 @@
-"""The legacy rules for merging other regions' state of a multi-Region key, used until a region upgrades to version 4.
+"""The rules of release 0.3.0 (region version 3) for merging another region's state of a multi-Region key.
 
-Under them, the configuration with the highest rank alone decides which regions share the key. Nodes of release 0.3.0
-may apply the same Raft log, so the results must not change. `merge.py` has the current rules.
+A region uses these rules until it upgrades to version 4. Each copy of a key has a ranked configuration, and the
+highest-ranked configuration alone decides which regions share the key. Nodes of release 0.3.0 may apply the same Raft
+log as this code, so the results must not change. `merge.py` has the current rules.
 """
 
 from msgspec.structs import replace
@@ -45,7 +46,7 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
 
 
 def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
-    """Returns the key, updated for another region's response that it has no copy of the key or refuses a replica."""
+    """Returns the multi-Region key, updated after another region reported having no copy, or refused to create one."""
     shared, region, now = shared_of(key), body.region, transition.now
     config = shared.config
     if body.refusal is not None and shared.related_in(region).offer is None:

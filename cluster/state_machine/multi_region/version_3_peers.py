@@ -1,9 +1,10 @@
-"""Compatibility rules for multi-Region keys that are, or once were, shared with a region on the older version 3.
+"""Compatibility rules for multi-Region keys that are, or were, shared with a region on release 0.3.0's rules.
 
-That version keeps no record of the regions that were removed from a key. So a region that it doesn't list must be
-treated as possibly removed (rule M14 of docs/internals/decisions/multi-region-keys.md).
+Such an older region (region version 3) lists a key's current regions, but keeps no record of removals. So any region
+that is missing from the older region's list must be treated as possibly removed (rule M14 of
+docs/internals/decisions/multi-region-keys.md).
 
-These rules run in an upgraded region. `version_3.py` has those that run in a region that is itself on version 3.
+This module runs in the upgraded region. `version_3.py` has the rules that run in the older region.
 """
 
 from collections.abc import Iterator
@@ -21,8 +22,8 @@ from keycluster.cluster.wire.errors import AlreadyExistsException
 def admitted_by(key: KeyRecord, entry: Admission) -> str:
     """Returns the name of the region that added `entry.region` to the multi-Region key.
 
-    Entries from release 0.3.0 (region version 3) don't record that. For those it returns the primary's region, because
-    only the primary could add regions in that release.
+    Entries from release 0.3.0 (region version 3) don't record who added a region. For such an entry, the result is the
+    primary's region, because only the primary could add regions in that release.
     """
     roster = roster_of(key)
     is_from_version_3 = not entry.sponsor or entry.generation <= roster.horizon
@@ -41,11 +42,14 @@ def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool
 
 
 def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Compares two copies of a key's list of regions, and yields the entries of `roster` that `other` may have removed.
+    """Yields the regions in one list of a multi-Region key's regions (`roster`) that a second list may have removed.
 
-    Release 0.3.0 (region version 3) kept no record of removals, so a region's absence from `other` may be the only sign
-    of one. The yielded entries are marked as non-members (UNLISTED). Nothing is yielded if `config` is a later revision
-    of `others_config`, because `other` is then merely out of date.
+    Release 0.3.0 (region version 3) kept no record of removals. So a region's absence from the second list, `other`,
+    may be the only sign of its removal. Each such region is yielded as an entry that marks it as a non-member
+    (UNLISTED).
+
+    `config` and `others_config` are the key's configurations that belong to the two lists. Nothing is yielded if
+    `config` is a later revision of `others_config`, because `other` is then merely out of date.
     """
     if other.horizon and not _descends(config, others_config):
         for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
@@ -56,7 +60,7 @@ def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_conf
 def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
     """Whether `config`, a configuration of a multi-Region key, is a later revision in the same history as `earlier`.
 
-    A newer configuration isn't always one, because forcibly promoting a replica to primary can fork the key's history.
+    Being newer isn't enough, because forcibly promoting a replica to primary can fork the key's history.
     """
     return config.rank > earlier.rank and (not config.promotions or config.rank[:-1] == earlier.rank[:-1])
 
@@ -93,10 +97,11 @@ def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
 
 
 def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Raises AlreadyExistsException if a primary under release 0.3.0's rules replicates a key back to this region.
+    """Refuses, with AlreadyExistsException, a ReplicateKey that an older primary region would be unable to complete.
 
-    This applies if this region was removed from the multi-Region key, but still has its copy. That release (region
-    version 3) can't undo a removal, so without the error the primary would keep waiting for its replica.
+    The case arises if this region was removed from the multi-Region key but kept its copy, and the primary then
+    replicates the key here again. A primary that runs with the rules of release 0.3.0 (region version 3) can't undo the
+    removal. Without the error, that primary would keep waiting for its replica.
     """
     if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
         raise AlreadyExistsException(

@@ -1,8 +1,8 @@
-"""Finds the changes that repeat revocations on managed policies, groups, boundaries and IAM's tags after a restore.
+"""Repeats, after a restore from a backup, the later revocations on IAM's managed policies, groups, boundaries and tags.
 
-Attaching a policy or joining a group can revoke access through a Deny, and detaching or leaving can grant it. A replay
-must repeat only the revocation. So it never attaches or joins: it copies the Deny statements to inline policies. It
-does the same before it detaches a policy or removes a user from a group.
+Such a replay must never grant access. But attaching a policy or joining a group can both grant access (Allow) and
+revoke it (Deny). So the replay doesn't attach or join, and only copies the Deny statements to inline policies.
+Likewise, detaching a policy or leaving a group would lift Deny statements, so the replay copies those statements first.
 """
 
 import json
@@ -57,7 +57,7 @@ DENIALS_PREFIX: Final = "restored-denials-"
 
 
 class Change(NamedTuple):
-    """The state change that repeats one revocation which a restored region lacks."""
+    """A state change that revokes access again, after a restore from a backup has undone the original revocation."""
 
     resource: str | None
     """The ARN of the key, alias or IAM resource that the revocation changes."""
@@ -85,7 +85,7 @@ def find_holder(state: StateReader, account: AccountId, noun: str, reference: st
 
 @dataclass(frozen=True, slots=True)
 class IamReplay:
-    """Finds the state change that repeats one IAM revocation in a restored region."""
+    """Finds the state change that repeats an IAM revocation which a restore from a backup has undone."""
 
     state: StateReader
     region: RegionRecord
@@ -164,8 +164,8 @@ class IamReplay:
     def delete_policy(self) -> Change | None:
         """Returns the change that repeats a managed policy's deletion after a restore, unless the policy is in use.
 
-        It can still be in use if the operator chose not to repeat its detachment, or if it is still a permissions
-        boundary.
+        The restored policy can still be in use as a permissions boundary. It can also still be attached, if the
+        operator chose to skip the write that detached it. In both cases the result is None.
         """
         policy = self.policy
         counts = load_attachment_counts(self.state, self._account, self.body.target)
@@ -176,7 +176,8 @@ class IamReplay:
     def delete_policy_version(self) -> Change | None:
         """Returns the change that repeats the deletion of a managed policy's version after a restore.
 
-        The version that is the default in the backup is never deleted. Another step restricts its statements instead.
+        The version that is the default in the backup is never deleted. A separate step of the replay restricts that
+        version's statements instead.
         """
         policy = self.policy
         if policy is None:
@@ -278,7 +279,7 @@ def _with_denials(holder: Holder, documents: Iterable[str]) -> Holder:
 
 
 def _denials(document: str) -> str:
-    """Returns the policy without its Allow statements, or "" if it has no others."""
+    """Returns the policy document with only its Deny statements, or "" if it has no Deny statement."""
     read = json.loads(document, parse_int=str, parse_float=str)
     statements = read["Statement"] if isinstance(read["Statement"], list) else [read["Statement"]]
     denials = [statement for statement in statements if statement["Effect"] == "Deny"]

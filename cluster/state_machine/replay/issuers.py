@@ -1,6 +1,7 @@
 """Repeats, after a restore, the removal of signing keys or audiences from OIDC issuers and accounts' providers.
 
-Each function returns the change for `revocations.py` to make, or None if the state already allows no more.
+Each function returns the change for `revocations.py` to make, or None if the restored state is already at least as
+restrictive.
 """
 
 from collections.abc import Callable
@@ -29,10 +30,11 @@ Make = Callable[[Transition], object]
 
 
 def narrow_issuer(state: StateReader, body: ReplayRevocation) -> Make | None:
-    """Restricts a restored OIDC issuer to the signing keys and audiences that it was registered with after the backup.
+    """Repeats, after a restore from a backup, the later removal of an OIDC issuer's signing keys and audiences.
 
-    The issuer is deregistered if no key or no audience remains. An issuer whose keys come from OIDC discovery is also
-    deregistered if its discovery settings have changed, because none of its keys is then known to be still valid.
+    The returned change deregisters the issuer if no key or no audience remains. It also deregisters an issuer whose
+    OIDC discovery settings changed after the backup, because the keys that were discovered under the old settings may
+    be invalid.
     """
     issuer, discovery = load_issuer(state, body.target), load_discovery(state, body.target)
     if issuer is None:
@@ -65,8 +67,8 @@ def narrow_provider(state: StateReader, body: ReplayRevocation) -> Make | None:
     """Returns the change that repeats, after a restore, a restriction of an account's IAM OIDC provider, or None.
 
     The change removes audiences (client ids), deletes the provider or sets a tag. An account without a provider accepts
-    the audiences that are registered for the issuer. To remove one of those, the change creates a provider with the
-    rest.
+    all audiences that are registered for the token issuer. To remove an audience from such an account, the change
+    creates a provider that lists only the remaining audiences.
     """
     account, url = _account(body), body.target
     issuer, provider = load_issuer(state, url), load_provider(state, account, url)

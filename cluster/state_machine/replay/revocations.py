@@ -1,8 +1,9 @@
-"""Lets an operator repeat a revocation in any account after a restore.
+"""The command with which an operator repeats, in any account, a revocation that a restore from a backup has undone.
 
-No policy is evaluated, because the account's own principals can't make requests before the restore is confirmed, and a
-key policy may exclude the account's root. In return, the command works only until that confirmation, and it can't
-enable a key, add a grant, an access key or an identity, or widen a policy.
+The command bypasses the account's policies, for two reasons. The account's own principals can't make requests until an
+operator confirms the restore, and a key policy may exclude even the account's root. To limit this power, the command
+works only until the restore is confirmed. It also can't enable a key, widen a policy, or add a grant, an access key or
+an identity.
 
 `find_change` only reads, so a node can also use it for a dry run. Revocations are idempotent: one that is already in
 effect, or whose target isn't in the backup, changes nothing.
@@ -95,7 +96,7 @@ POLICY_KINDS: Final = {
 class StoredPolicy(NamedTuple):
     """A policy as it is stored in a region that was restored from a backup.
 
-    It is read in order to apply the restrictions that were made to the policy after the backup.
+    If the policy was tightened after the backup, the same restrictions are applied again to this restored version.
     """
 
     resource: str
@@ -144,7 +145,7 @@ def current_unique_id(state: StateReader, named: NamedIdentity) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class _Replay:
-    """Finds the state change that repeats one revocation in a restored region."""
+    """Finds the state change that repeats a revocation of access which a restore from a backup has undone."""
 
     state: StateReader
     region: RegionRecord
@@ -192,7 +193,8 @@ class _Replay:
     def cancel_key_deletion(self) -> Change | None:
         """Returns the change that repeats CancelKeyDeletion after a restore, which leaves the key disabled.
 
-        Although it revokes no access, it is repeated because the restored region would otherwise destroy the key.
+        Normally only revocations of access are repeated. This call is an exception, because the restored region would
+        otherwise destroy the key.
         """
         key = self._key
         if key is None or key.state not in DELETION_STATES:
@@ -200,7 +202,7 @@ class _Replay:
         return self._changing(key, state=KeyState.DISABLED, deletion_at=None)
 
     def _material(self, key: KeyRecord | None) -> BackingKey | None:
-        """Returns the imported material that the revocation names, if the key has it."""
+        """Returns the version of imported key material that the replayed write refers to, or None if `key` lacks it."""
         if key is None or key.imported is None:
             return None
         found = imports.find_material(key, self.body.name or None)
@@ -209,8 +211,8 @@ class _Replay:
     def delete_key_material(self) -> Change | None:
         """Returns the change that repeats DeleteImportedKeyMaterial after a restore.
 
-        The original call made the key unusable. If the key was rotated to that material only after the backup, the
-        restored key would keep working without it, so the change also disables the key.
+        The original call made the key unusable, and the replay must have the same effect. A key restored from before
+        its rotation to the deleted material doesn't depend on that material. So the change also disables such a key.
         """
         key = self._key
         if key is None:
@@ -260,9 +262,10 @@ class _Replay:
         )
 
     def set_alias(self) -> Change | None:
-        """Returns the change that points a restored alias at the key that it was last given after the backup.
+        """Returns the change that repeats, after a restore from a backup, the latest update of an alias's target key.
 
-        If the backup lacks that key, the alias is deleted instead, so that nothing uses the old key through it.
+        If the new target key isn't in the backup, the alias is deleted instead. This keeps callers from reaching the
+        old target through the alias.
         """
         account, name = AccountId(self.body.account), self.body.target
         check_alias_name(name)
@@ -383,10 +386,10 @@ class _Replay:
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
 
     def _lost_id(self, named: NamedIdentity) -> str | None:
-        """Returns a made-up unique id for a user or role that a policy names, but that the restored region lacks.
+        """Returns a placeholder unique id for a policy's user or role that is missing after a restore from a backup.
 
-        The policy then shows that principal as deleted, and doesn't apply to a later one with the same name. Returns
-        None for AWS's service-linked roles, and in older region versions.
+        With this id, the policy shows the principal as deleted, and won't apply to a future principal of the same name.
+        Returns None for AWS's service-linked roles, and if the region's feature version predates these placeholders.
         """
         if self.region.version < features.REPLAY_BY_UNIQUE_ID.since or is_aws_linked_role(self.state, named):
             return None
@@ -488,7 +491,8 @@ class _Replay:
     def replace_authorities(self) -> Change | None:
         """Returns the change that schedules new keys for the region's CAs, to repeat their replacement after a restore.
 
-        Returns None if that is scheduled already, or if the keys were replaced since the original request.
+        Returns None if a replacement is already scheduled, or if the CAs' keys are already newer than the original
+        request.
         """
         authority = load_authority(self.state, "client")
         is_replaced = authority is not None and any(former.replaced >= self._time for former in authority.former)

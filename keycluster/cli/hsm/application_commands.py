@@ -60,7 +60,9 @@ def add_to(
 ) -> None:
     """Adds the commands `enable-applications`, `user` and `key` to `keycluster hsm`.
 
-    `officers` adds a command that takes the tenant directory. `later` imports a command when it runs.
+    `officers` is a function that adds one subcommand for the cluster's administrator, with the option for the
+    administrator's files (the tenant directory). `later` is a function that defers importing a command's implementation
+    until the command runs.
     """
     officers(
         group,

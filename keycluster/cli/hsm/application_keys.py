@@ -257,8 +257,8 @@ def _find(listing: Objects, wanted: str, *, or_certificate: bool = False) -> Obj
 def _require_complete(listing: Objects, sought: str) -> None:
     """Raises CommandFailed if the HSM marked its list of objects as incomplete.
 
-    Call it when `sought` isn't in the list, because the object may then still exist at another member (design.md, rule
-    H5).
+    Call this before reporting that the object `sought` doesn't exist. If the list is incomplete, another member of the
+    cluster may have the object (design.md, rule H5).
     """
     if not listing.is_complete:
         raise CommandFailed(f"{sought} wasn't found, but {INCOMPLETE_TEXT}", code=HsmCode.NOT_READY)
@@ -325,7 +325,7 @@ def run_delete(options: argparse.Namespace, output: Output) -> int:
 
 
 def key_details(options: argparse.Namespace) -> str:
-    """Describes the target of a deletion, for a dry run."""
+    """Describes the key or other object that a destructive `hsm key` command would affect, for a dry run's output."""
     with _client(options) as client:
         listing = client.listing()
     key = _find(listing, options.key, or_certificate=True)
@@ -333,9 +333,10 @@ def key_details(options: argparse.Namespace) -> str:
 
 
 def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
-    """Parses `wanted` as an object's unique name, 32 hex digits. Returns None if it isn't one, or is in `objects`.
+    """Returns `wanted` as an object's unique name, if it consists of 32 hex digits and matches none of `objects`.
 
-    This lets a user repeat the revocation of an object that is already gone from the list.
+    Otherwise returns None. This lets a user retry a deletion or revocation by name, after the first attempt has already
+    removed the object from the user's list.
     """
     is_listed = any(wanted.lower() == each.name.hex() or wanted == each.attributes.label for each in objects)
     return bytes.fromhex(wanted) if not is_listed and re.fullmatch("[0-9a-fA-F]{32}", wanted) else None

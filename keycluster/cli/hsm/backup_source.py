@@ -28,9 +28,9 @@ from keycluster.node.system.environment import real_environment
 
 
 class BackupSource:
-    """The backup to restore or verify: one file, or each member's newest in a store.
+    """The HSM backup to restore or verify: a single file, or each member's newest backup in a directory or bucket.
 
-    All methods raise CommandFailed.
+    Any method may raise CommandFailed.
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -61,7 +61,7 @@ class BackupSource:
         return await newest_backups(store, members=members)
 
     def open(self) -> OpenBackup:
-        """Asks for the secret shares of the recovery key, decrypts the backups with it, and merges them into one."""
+        """Prompts for the secret shares of the backups' decryption key, then decrypts and merges the backups."""
         key = ask_for_recovery_key(self._options.shares_file, self.newest.file.recovery_key_id)
         with reading(self._options.backup):
             backup, self.used = merge_backups(
@@ -73,10 +73,10 @@ class BackupSource:
 
     @property
     def oldest_s(self) -> int:
-        """The creation time of the oldest of the merged backups, in seconds since 1970.
+        """The creation time of the oldest of the HSM members' backups that were merged, in seconds since 1970.
 
-        Any later command may be missing from the restore, because the members that wrote the newer backups may have
-        lagged.
+        Any write after this time may be missing from the restored cluster. The newer backups don't rule that out,
+        because they may come from lagging members.
         """
         return min(each.file.header.created_at for each in self._found if each.name in self.used) // SECOND
 

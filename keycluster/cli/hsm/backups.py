@@ -83,7 +83,10 @@ REPLACED_TEXT: Final = (
 
 
 def check_shares_place(options: argparse.Namespace, output: Output) -> None:
-    """Raises CommandFailed unless a new recovery key's shares can be written or shown as the options say."""
+    """Checks that the secret shares of a new backup key (recovery key) can be saved or displayed as `options` ask.
+
+    Raises CommandFailed otherwise.
+    """
     if not can_hand_out(options, json=output.json):
         raise CommandFailed(
             "the shares can't be shown, because standard output is not a terminal or --json is given",
@@ -94,7 +97,7 @@ def check_shares_place(options: argparse.Namespace, output: Output) -> None:
 
 
 def new_key(options: argparse.Namespace, output: Output) -> int:
-    """Creates the cluster's recovery key, and hands out its shares.
+    """Creates the recovery key, to which the HSM cluster's backups are encrypted, and outputs its secret shares.
 
     Returns exit status 1 if a member hasn't acknowledged the new key.
     """
@@ -138,8 +141,8 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
 def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tuple[BackupFile, FetchedBackup]:
     """Fetches a backup from the HSM cluster, verifies its signatures, and writes it to `file`.
 
-    It also logs the backup in the tenant directory's journal, from which a restore repeats later revocations. Raises
-    CommandFailed.
+    The backup is also noted in the administrator's local journal, in the tenant directory. A restore uses that journal
+    to repeat the revocations that were made after the backup. Raises CommandFailed.
     """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> FetchedBackup:
@@ -153,9 +156,10 @@ def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tupl
 
 
 def confirm_backup_file(session: OfficerSession, backup: BackupFile) -> None:
-    """Tells the cluster that a backup file was written, so that its keys count as backed up.
+    """Tells the HSM cluster that a backup file was written, so that the keys in the file count as backed up.
 
-    Call it once the file is on disk. It only warns if it fails, because the backup is good.
+    Call this once the file is on disk. A failure to notify the cluster causes only a warning, because the file is still
+    a valid backup.
     """
     for node, why in session.run(lambda officer, _known, _environment: confirm_backup(officer, backup.header)).items():
         warn(f"{node} couldn't record the backup, so its keys don't count as backed up: {why}")
@@ -172,8 +176,8 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Writes a backup of the HSM cluster to a file.
 
-    Returns exit status 1 if the file may lack updates: a member didn't respond, or it has quarantined updates after
-    missing a CA rotation.
+    Returns exit status 1 if the file may be incomplete. That is the case if any member failed to respond, or if any
+    member holds updates that were quarantined because the member missed a CA rotation.
     """
     with new_backup_file(options.out) as file:
         session = OfficerSession(options)
@@ -253,7 +257,8 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     async def check_tenant() -> tuple[Tenant | None, str]:
         """Checks that the node's token and the tenant directory (the officer's files) match the backup.
 
-        Returns the directory's decrypted CA and its passphrase, or None and a new passphrase if it is to be recreated.
+        Returns the CA from the tenant directory, decrypted, and the CA's passphrase. If the restore must recreate the
+        directory, returns None and a new passphrase.
         """
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):

@@ -55,7 +55,10 @@ def token_pins(options: argparse.Namespace) -> TokenPins | None:
 
 
 def init(options: argparse.Namespace, output: Output) -> None:
-    """Creates an HSM cluster's first member, and the tenant directory if it is missing. Raises CommandFailed."""
+    """Creates an HSM cluster's first member. Raises CommandFailed.
+
+    Also creates the tenant directory, which holds the cluster's CA, unless that directory exists.
+    """
     generate_files(options, output)
     config, pins, environment = member_config(options), token_pins(options), real_environment()
     folder, disk = options.tenant, environment.disk

@@ -63,7 +63,8 @@ LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their 
 def enable(options: argparse.Namespace, output: Output) -> int:
     """Enables keys for crypto users (application keys) in the HSM cluster.
 
-    Returns exit status 1 if a member hasn't received the key-wrapping (masking) keys that it needs to store them.
+    Each member needs additional key-wrapping (masking) keys to store application keys. Returns exit status 1 if a
+    member hasn't received those masking keys.
     """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
@@ -324,7 +325,7 @@ async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
 
 
 async def _statuses_of(officer: Officer, name: str) -> list[CryptoUserStatus]:
-    """Returns a user's status at each member that knows it. Raises CommandFailed if none does."""
+    """Returns a crypto user's status from each HSM node that knows the user. Raises CommandFailed if no node does."""
     lists = await _user_lists(officer)
     found = [user for listed in lists.received.values() for user in listed.users if user.name == name]
     if not found:

@@ -1,4 +1,4 @@
-"""Describes the effective expiry of client certificates, for the officer's lists and `hsm status`."""
+"""Formats the times at which client certificates stop working, for the administrator's listings and `hsm status`."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -27,7 +27,7 @@ def expiry_text(expires_s: int) -> str:
 
 
 def expiry_warnings(responses: Iterable[HsmStatus | str]) -> list[str]:
-    """Returns a line for each kind of client that has a certificate with at most `WARNING_S` left."""
+    """Returns a warning for each kind of HSM client that has a certificate expiring within `WARNING_S` seconds."""
     reports = [each.client_expiries_s for each in responses if isinstance(each, HsmStatus)]
     return [
         text.format(expiry_text(min(times)))

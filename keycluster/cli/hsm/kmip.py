@@ -1,4 +1,4 @@
-"""The officer's commands for KMIP clients: `hsm kmip-cert`, and `hsm service-user` for their names."""
+"""The administrator's commands for KMIP clients: `hsm kmip-cert`, and `hsm service-user` applied to such a client."""
 
 import argparse
 import re

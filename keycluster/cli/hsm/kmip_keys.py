@@ -1,8 +1,9 @@
 """`keycluster hsm kmip-key …`: manages the keys of KMIP clients.
 
-These commands connect as ordinary KMIP clients, so the members authorise, replicate and log them like any other. They
-give the officer no extra power: adding a key to a group of clients still takes a client certificate, which needs M-of-N
-approval if that is turned on.
+These commands connect as an ordinary KMIP client, so the HSM nodes authorise, replicate and log their requests as
+usual. The commands give the cluster's administrator (the officer) no extra power. To add a key to a group of clients,
+the officer still needs a client certificate. Issuing that certificate needs M-of-N approval, if the cluster requires
+approvals.
 """
 
 import argparse

@@ -56,7 +56,7 @@ async def _show_remote(node: str | None, officer: Officer, known: KnownCluster, 
 
 
 def _show(checker: LogChecker, files: "Iterator[tuple[str, bytes]] | list[tuple[str, bytes]]", output: Output) -> str:
-    """Prints the files' entries. Returns a description of the damage, or an empty string."""
+    """Prints the entries of an HSM node's audit log. Returns why the log failed verification, or "" if it passed."""
     try:
         for file, content in files:
             for entry in checker.take(file, content):
@@ -95,7 +95,7 @@ def _files(folder: Path) -> Iterator[tuple[str, bytes]]:
 
 
 async def _remote_files(link: HsmLink) -> AsyncIterator[tuple[str, bytes]]:
-    """Yields the name and content of each log file, as of the time it is read."""
+    """Downloads an HSM node's audit log files one after another, and yields each file's name and content."""
     name, offset, content = "", 0, bytearray()
     while True:
         part = await link.ask(ReadLog(name, offset), LogPart)

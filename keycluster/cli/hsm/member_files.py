@@ -75,7 +75,8 @@ def _config_text(options: argparse.Namespace, path: Path, seals: Seals) -> str:
 def _listener(address: str) -> dict[str, str]:
     """Returns the settings of a listener that is advertised at `address`.
 
-    Unless that is a loopback address, it listens on all interfaces, because the address may be a gateway's.
+    The listener binds to all interfaces, because `address` may belong to a gateway and not to this machine. The
+    exception is a loopback address, which is bound directly.
     """
     host, port = split_address(address)
     if host not in ("localhost", "::1") and not host.startswith("127."):

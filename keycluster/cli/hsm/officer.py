@@ -158,7 +158,10 @@ def delete_user(options: argparse.Namespace, output: Output) -> int:
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
-    """Lists the keys with their use counts. An abandoned CreateKey can leave an orphan that was never used."""
+    """Lists the HSM cluster's keys, and how often each was used.
+
+    The counts help to spot orphans: an abandoned KMS CreateKey call can leave a key in the HSMs that is never used.
+    """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Responses[list[KeyDescribed]]:
         return await officer.ask_living(officer.keys)

@@ -54,7 +54,7 @@ def _variable(text: str) -> tuple[str, str]:
 
 
 async def _probe_softhsm(module: ModuleSettings, directory: Path) -> Report:
-    """Probes a new token in a temporary directory, so that SoftHSM needs no preparation."""
+    """Tests SoftHSM's features on a throwaway token in a temporary directory, so that no setup is needed."""
     module = replace(module, label="probe", variables={**module.variables, **softhsm.variables(directory)})
     secrets = TokenSecrets.derive(os.urandom(32))
     await make_token(module, secrets)

@@ -1,7 +1,7 @@
 """`keycluster hsm register`: registers the tenant's HSM cluster with a region, so that an account can use it.
 
-The region generates a key pair for the cluster, the tenant's CA certifies it, and the region stores the certificate.
-The command is idempotent, and updates the region's list of members.
+The region generates a key pair with which to authenticate to the cluster. The tenant's CA certifies the public key, and
+the region stores the certificate. The command is idempotent, and updates the region's list of the cluster's members.
 """
 
 import argparse

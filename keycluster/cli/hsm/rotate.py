@@ -61,10 +61,11 @@ UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds ou
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
-    """Replaces the cluster's CA, masking keys and recovery key, or resumes doing so.
+    """Replaces the HSM cluster's CA, key-wrapping (masking) keys and backup (recovery) key, or resumes doing so.
 
-    Returns exit status 1 if a member still lacks its new certificate or masking keys, or may have got those keys before
-    it was removed. It also does if a member that missed the rotation has quarantined updates for the officer to review.
+    Returns exit status 1 in three cases. A member still lacks its new certificate or masking keys. Or a removed member
+    may have received the new masking keys before its removal. Or a member missed the rotation, and holds quarantined
+    updates that the administrator must review.
     """
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)

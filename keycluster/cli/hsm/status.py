@@ -25,9 +25,10 @@ SKEW_S_MAX: Final = 30
 def status(options: argparse.Namespace, output: Output) -> int:
     """Prints the status of each member of the HSM cluster.
 
-    Returns 1 if a member isn't serving, two that respond aren't connected, or a removed one still has its keys.
+    Returns exit status 1 if a member isn't serving, if two reachable members are disconnected from each other, or if a
+    removed member still has its keys.
 
-    Also returns 1 while a rotation is unfinished.
+    Also returns 1 while a rotation of the cluster's CA is unfinished.
     """
 
     async def act(

@@ -40,7 +40,7 @@ class Step(NamedTuple):
     def slot(self) -> tuple[str, ...]:
         """Identifies the setting that this revocation changes, such as one key's policy or one alias.
 
-        Of several steps with the same slot, the later one supersedes the earlier.
+        If several revocations change the same setting, the latest one supersedes the others.
         """
         name = "" if self.kind in (Revocation.NARROW_ISSUER, Revocation.SET_ORGANISATION) else self.name
         target = self.target
@@ -99,7 +99,10 @@ def _texts(fields: dict[str, Any], name: str) -> list[str]:
 
 
 def _key(record: WriteRecord, name: str = "keyId") -> str:
-    """Returns the id of the KMS key that an audited write names. These operations accept no alias in its place."""
+    """Returns the id of the KMS key that a write's audit record names.
+
+    No alias has to be resolved, because the API operations handled here don't accept aliases.
+    """
     named = record.parameters.get(name) or record.event.key
     if not isinstance(named, str) or not named:
         raise Incomplete(name)
@@ -134,7 +137,10 @@ def _delete_key(record: WriteRecord) -> Iterable[Step]:
 
 
 def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
-    """Returns the steps for CancelKeyDeletion: cancel, then disable, since the backup may have the key enabled."""
+    """Returns the steps that repeat an audited CancelKeyDeletion after a restore: cancel, then disable the key.
+
+    The original call left the key disabled, but the backup may have the key enabled.
+    """
     return [Step(Revocation.CANCEL_KEY_DELETION, _key(record)), Step(Revocation.DISABLE_KEY, _key(record))]
 
 
@@ -154,8 +160,9 @@ def _delete_material(record: WriteRecord) -> Iterable[Step]:
 def _import_material(record: WriteRecord) -> Iterable[Step]:
     """Returns the steps to replay after a restore for an audited ImportKeyMaterial.
 
-    The import keeps an earlier deletion of that material from being replayed. Its expiry date is replayed, because a
-    reimport can bring the expiry forward, which revokes access.
+    The import itself can't be repeated, but has two effects on the replay. An earlier deletion of the same material is
+    skipped. And the import's expiry date is applied, because a reimport can make the material expire sooner, which
+    revokes access.
     """
     if record.parameters.get("validTo") is None:
         return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]
@@ -171,9 +178,10 @@ def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
-    """Returns a marker for an audited CreateGrant, so that a restore doesn't repeat an earlier revocation of it.
+    """Returns a marker for an audited CreateGrant, which cancels the replay of earlier revocations of that grant id.
 
-    A revocation can precede the creation because a named grant gets the same id when it is created again.
+    A named grant that is revoked and then created again gets the same id. Without the marker, the replay after a
+    restore would repeat the outdated revocation.
     """
     grant_id = record.response.get("grantId")
     return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
@@ -223,8 +231,9 @@ def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "
 def _create_identity(kind: Revocation, noun: str) -> Steps:
     """Returns a function that converts the audit record of CreateUser or CreateRole into a step of the replay.
 
-    The step creates nothing, and only carries the new identity's unique id. If an earlier identity of that name was
-    deleted, the deletion is still repeated after a restore, and the id keeps it from hitting the new identity.
+    The replay repeats revocations after a restore from a backup. So the step creates nothing, and only carries the new
+    identity's unique id. If an older identity of the same name was deleted, the replay repeats that deletion, and uses
+    the id to avoid deleting the new identity.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -278,9 +287,10 @@ def _new_default(record: WriteRecord, arn: str, fields: dict[str, Any]) -> Itera
 
 
 def _create_policy(record: WriteRecord) -> Iterable[Step]:
-    """Returns the step to replay for an audited CreatePolicy, which treats its document as a new default version.
+    """Returns the step that replays an audited CreatePolicy after a restore, as if it had set a new default version.
 
-    The backup may have an earlier policy with the same ARN, which must then allow no more than the new one.
+    The backup may have an older policy with the same ARN. The step restricts that older policy to the permissions that
+    the new document allows.
     """
     return _new_default(record, _text(record.response.get("policy"), "arn"), record.parameters)
 
@@ -316,9 +326,9 @@ def _untag_iam(noun: str) -> Steps:
 
 
 def _update_user(record: WriteRecord) -> Iterable[Step]:
-    """Returns the replay's steps for UpdateUser: one for a new name, and one for a new path.
+    """Returns the steps that repeat an audited UpdateUser after a restore: one for a new name, and one for a new path.
 
-    They are separate because a later write may supersede only one.
+    The steps are separate because a later write may change just the name, or just the path.
     """
     asked, target = record.parameters, f"user/{BY_ID}{_text(record.response, 'userId')}"
     step = Step(Revocation.RENAME_USER, target, account=_account(record))
@@ -433,7 +443,10 @@ def _drop_replica(record: WriteRecord) -> Iterable[Step]:
 
 
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:
-    """Returns a step for adding a region to a multi-Region key, which supersedes an earlier removal of that region."""
+    """Returns the replay step for an audited write that added a region to a multi-Region key.
+
+    The step keeps an earlier removal of that region from being repeated after a restore.
+    """
     try:
         return [step._replace(is_undo=True) for step in _drop_replica(record)]
     except Incomplete:
@@ -441,9 +454,9 @@ def _admit_replica(record: WriteRecord) -> Iterable[Step]:
 
 
 def _replayed(record: WriteRecord) -> Iterable[Step]:
-    """Returns the step for the audit record of a revocation that was already repeated after an earlier restore.
+    """Converts the audit record of a revocation that was replayed after an earlier restore to a step for this restore.
 
-    It is repeated again, because the audit trail may have lost the record of the original revocation.
+    The audit trail may have lost the record of the original revocation, so the earlier replay's record counts too.
     """
     asked = record.parameters
     try:

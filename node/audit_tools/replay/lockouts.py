@@ -1,7 +1,7 @@
 """Finds the principals that lose their access when the revocations made since a backup are repeated after a restore.
 
-For example, a user got a new access key, and the old one was deleted. Only the deletion is repeated, so the user has
-neither.
+For example, after the backup a user got a new access key, and the old key was deleted. Only the deletion is repeated,
+so the user ends up with neither key.
 
 The audit trail doesn't show the backup's policies, group members or grantees. So a lockout is reported as certain only
 if the revoking and the granting write name the same principal, and the revocation removes something outright. Other
@@ -82,7 +82,7 @@ class Lockout:
 class _Way(Enum):
     """The kind of access that a write gives or revokes: IAM permissions, key policy or grant, role trust, or login.
 
-    The `ANY_…` values describe no write. They are wildcards for looking up an account's revocations.
+    The `ANY_…` values are never assigned to a write. They are wildcards for looking up an account's revocations.
     """
 
     PERMISSION = auto()
@@ -110,8 +110,8 @@ class _Revocation(NamedTuple):
 def find_lockouts(writes: Sequence[Write], *, restore_time: datetime) -> list[Lockout]:
     """Returns the principals that lose access after a restore, which repeats revocations but not new permissions.
 
-    Certain lockouts come before possible ones. The caller must first have checked the writes' revocations against the
-    restored region in a dry run, which shows which of them change anything.
+    Principals that are sure to lose access are listed before those that only might. The caller must first have sent the
+    writes' revocations to the restored region as a dry run, to find out which revocations change anything.
     """
     history = _History()
     for write in writes:
@@ -234,7 +234,7 @@ class _History:
     # Grants.
 
     def _grants_of(self, write: Write) -> tuple[tuple[object, ...], list[_Grant]]:
-        """Returns an identifier of the setting that an audited write changed, and the access that it now gives.
+        """Returns an identifier of the setting that an audited write changed, and the access that the new value grants.
 
         A setting is, for example, one access key, one key policy or one role's trust policy.
         """
@@ -328,9 +328,10 @@ class _History:
 
 
 def _sets_containing(party: Party) -> tuple[_Way, ...]:
-    """Returns the wildcards that cover `party`: all principals of its account and, unless it is a role, all users.
+    """Returns the sets of principals to which `party`, a principal that may lose access after a restore, can belong.
 
-    They are used to look up revocations that name no individual, but may have taken access from `party`.
+    One set is all principals of the party's account. Unless the party is a role, another set is all users of that
+    account. A revocation that names no individual is looked up under these sets.
     """
     return (_Way.ANY_PRINCIPAL,) if party.kind == "role" else (_Way.ANY_PRINCIPAL, _Way.ANY_USER)
 
@@ -339,8 +340,8 @@ def _note(found: dict[Party, Lockout], party: Party, revocation: _Revocation, gr
     """Records in `found` that `party`, a principal or set of principals, may lose its access after a restore.
 
     The cause is a pair of writes made after the backup. `revocation` took away the party's old access, and is repeated
-    after the restore. `grant` gave the party new access, and isn't repeated. If any such pair is certain to leave the
-    party without access, the pairs that only might are dropped from the party's entry.
+    after the restore. `grant` gave the party new access, and isn't repeated. A party can have several such causes, each
+    either certain or only possible. Once the party has a certain cause, its possible causes are discarded.
     """
     lockout = found.get(party)
     if lockout is None or (revocation.is_certain and not lockout.is_certain):
@@ -361,7 +362,7 @@ def _new_access_key(write: Write) -> str:
 def _allowed(document: object) -> list[str] | None:
     """Returns the principals of a policy's Allow statements, or None if it has no such statement.
 
-    The document isn't validated: it may come from an unsigned record.
+    The document may be malformed: it hasn't been validated, and may come from an unsigned audit record.
     """
     try:
         policy = json.loads(document) if isinstance(document, str) else None

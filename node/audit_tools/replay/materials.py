@@ -31,7 +31,7 @@ class _History:
 
 
 def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
-    """Returns the audited writes, changed so that they all refer to a given imported key material by the same id.
+    """Returns the audited writes, normalised so that each version of imported key material has one id throughout.
 
     That is needed because older audit records omit the id of a key's first material. `entries` must be in time order.
     """
@@ -47,11 +47,14 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Tracks a key's imported material through one audited write, and returns the write's revocations to repeat.
+    """Updates the history of a key's imported material with one audited write, and returns the write's revocations.
 
-    `histories` is updated only if the write's audit record is trusted. If the write deleted material to which the key
-    had been rotated, its revocation is marked `ROTATED_TO`. A key that is restored from before that rotation would keep
-    working without the material, so the mark makes the replay disable the key.
+    The revocations are to be repeated after a restore from a backup. `histories` is updated only if the write's audit
+    record is trusted.
+
+    A deletion of material to which the key had been rotated is marked `ROTATED_TO`. The mark makes the replay disable
+    the key. Otherwise a key restored from before the rotation would keep working, although the original deletion made
+    the key unusable.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:

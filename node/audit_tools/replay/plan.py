@@ -60,7 +60,8 @@ _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 class Status(StrEnum):
     """The outcome of repeating an audited write after a restore.
 
-    If the write consists of several revocations with different outcomes, it gets the one that this enum declares first.
+    One write can consist of several revocations with different outcomes. The write's overall outcome is then whichever
+    of those outcomes comes first in this enum.
     """
 
     FAILED = "failed"
@@ -82,7 +83,7 @@ OPEN: Final = (Status.FAILED, Status.INCOMPLETE, Status.UNSIGNED)
 
 @dataclass(slots=True)
 class Task:
-    """One revocation to replay, with the event id of the write that it comes from and its status."""
+    """A revocation to repeat after a restore from a backup, with its status and the original write's audit event id."""
 
     step: Step
     event_id: str
@@ -103,8 +104,8 @@ class Task:
     def needs_renames(self) -> bool:
         """Whether this revocation must wait until the renames of IAM users have been repeated in the restored region.
 
-        That is so if it concerns a policy that names principals. For example, whether a Deny on a user's ARN locks out
-        an administrator depends on which user has that name.
+        A revocation must wait if it concerns a policy that names principals. For example, whether a Deny on a user's
+        ARN locks out an administrator depends on which user has that name.
         """
         return self.step.kind in WITH_PRINCIPALS
 
@@ -112,8 +113,8 @@ class Task:
     def phase(self) -> int:
         """This revocation's position in the order of the replay: lower phases run first.
 
-        Users and roles are deleted and renamed before the policies that name them are written, and tags are removed
-        before others are added.
+        Users and roles are deleted and renamed before the policies that name them are written, and old tags are removed
+        before new tags are added.
         """
         kind = self.step.kind
         if kind in DELETIONS:
@@ -228,10 +229,10 @@ def plan_replay(
 
 
 def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
-    """Flags conflicting writes to one setting whose order is unknown, so that the operator decides between them.
+    """Flags audited writes that changed the same setting in an unknown order, so that the operator picks the winner.
 
-    They occur if two copies of the region, such as the original and a restored one, ran at the same time. Returns
-    whether any write was flagged.
+    Such conflicts occur if two copies of the region, such as the original and a restored one, ran at the same time.
+    Returns whether any write was flagged.
     """
     if any(write.last.era == OWN_ERA and write.is_signed for write, _ in entries):
         return False
@@ -264,11 +265,12 @@ def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:
-    """Fills in the revocations that refer to a managed policy or a group that is newer than the backup.
+    """Completes the replayed revocations that refer to a managed policy or group created after the restored backup.
 
-    The restored region lacks their content, so it is taken from the other audited writes. A task for attaching such a
-    policy, or for setting it as a boundary, gets the policy's document. A user's joining such a group gets an
-    additional task for each of the group's policies, which copies its Deny statements to the user.
+    The restored region lacks such policies and groups, so their content is taken from the other audited writes. If a
+    revocation attaches such a policy or sets it as a permissions boundary, the policy's document is added to the
+    revocation. If a user joined such a group, one task is added for each of the group's policies. That task copies the
+    policy's Deny statements to the user.
     """
     tasks = [task for write in writes for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]
     trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]

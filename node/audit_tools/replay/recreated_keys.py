@@ -1,8 +1,9 @@
 """Handles, after a restore, replica keys that were deleted and then created again with the same id since the backup.
 
-The backup has the old replica. Its material is the same as the new one's, so its deletion must not be repeated. But it
-also has the grants and aliases that the deletion revoked, and no audit record lists them. So the replay cancels the
-deletion, applies the new replica's policy and tags, and leaves the key disabled.
+The restore brings back the old replica. Both replicas have the same key material, which is still needed, so the
+deletion must not be repeated. But the old replica also has grants and aliases that the deletion had revoked, and no
+audit record lists those. So the replay cancels the deletion, applies the new replica's policy and tags, and leaves the
+key disabled.
 """
 
 from collections.abc import Iterator, Sequence

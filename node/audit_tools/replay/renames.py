@@ -49,7 +49,7 @@ class _Entity:
 
 
 class Ambiguous(NamedTuple):
-    """Takes the place of a revocation's steps if its audit record could mean several users, roles or groups."""
+    """Marks an audited write that can't be repeated safely, because it could mean several users, roles or groups."""
 
     name: str
     """The name that could mean several users, roles or groups, such as `user/ann`."""
@@ -84,8 +84,8 @@ class _History:
     def add(self, entry: Entry) -> _Found:
         """Updates the history of IAM names with an audited write. Call it for each write, in time order.
 
-        Returns each of the write's revocations, with the users, roles and groups that had its names at the time of the
-        write.
+        Returns the write's revocations. Each revocation is paired with the users, roles and groups that it referred to
+        at the time of the write.
         """
         verb, name = _verb_and_name(entry.record)
         noun = name[1]
@@ -111,9 +111,9 @@ class _History:
         return found
 
     def _recorded(self, name: _Name, unique_id: str, entry: Entry) -> _Entity:
-        """Returns the tracked user, role or group for a name whose unique id an audit record states.
+        """Returns the object that tracks a user, role or group, given the name and unique id from an audit record.
 
-        If earlier records showed that identity only by name, its existing object is reused.
+        If earlier records mentioned the same identity by name only, the object created for those records is reused.
         """
         holders = self._holders.get(name, [])
         named = holders[0] if holders and entry.is_after_restore else self._current.get(name)
@@ -179,8 +179,8 @@ class _History:
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
         """Whether a revocation that is repeated after a restore can identify this user, role or group unambiguously.
 
-        The result is false only for a user that meets three conditions: its unique id is unknown, it isn't to be
-        deleted, and another user may get its name.
+        The result is false only for a user that meets three conditions. The user's unique id is unknown, the replay
+        will keep the user, and another user may take over the name.
         """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
@@ -210,7 +210,8 @@ class _History:
     def _principal(self, entities: dict[_Name, _Entity], arn: str) -> str:
         """Appends to a principal's ARN the unique id of the user or role that had the ARN when the policy was written.
 
-        If the id is unknown, a deleted principal gets a placeholder id, and any other ARN is returned unchanged.
+        If the id is unknown and the principal has been deleted, a placeholder id is appended. If the id is unknown for
+        any other principal, the ARN is returned unchanged.
         """
         name = _name_in(arn)
         entity = _Entity() if name is None else entities[name]
@@ -221,7 +222,8 @@ class _History:
 def _unique_ids(record: WriteRecord) -> dict[_Name, str]:
     """Returns the unique ids that an audit record gives for the names of users, roles and groups.
 
-    Service-linked roles are left out: such a role represents its service, so its name identifies it.
+    Service-linked roles are left out: such a role stands for an AWS service, so the role's name is identification
+    enough.
     """
     recorded = (one for one in record.event.chain.unique_ids if f":role{LINKED_PATH}" not in one.arn)
     return {name: one.id for one in recorded if (name := _name_in(one.arn))}

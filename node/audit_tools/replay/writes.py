@@ -88,8 +88,8 @@ class Moment(NamedTuple):
     def is_from(self, restore_time: datetime) -> bool:
         """Whether this write may have been made in the restored region, and not in the original one.
 
-        Audit records in the format of release 0.3.0 or earlier don't say which of the two regions wrote them. Such a
-        write counts if its time is `restore_time` or later.
+        Audit records in the format of release 0.3.0 or earlier don't say which of the two regions wrote them. For such
+        a record, the result is true if the write's time is `restore_time` or later.
         """
         return self.era == OWN_ERA or (self.era == 0 and not self.is_foreign and self.time >= restore_time)
 
@@ -116,10 +116,12 @@ def read_writes(
 ) -> Iterator[WriteRecord]:
     """Yields the audit records of successful writes from the time `since` on. One write may have several records.
 
-    It reads the files that `coverage`, the result of verifying the audit trail, lists as verified or unsigned.
+    `coverage` is the result of verifying the audit trail. Only the files that it lists as verified or unsigned are
+    read.
 
-    An era is a period between restores or corrections of the region's clock, and serves to order records across those
-    events. `era` is the backup's, and `restored_era` the restored region's.
+    Each restore or clock correction starts a new numbered period, called an era. Eras order the records where
+    timestamps can't. `era` is the era in which the backup was taken, and `restored_era` is the era of the restored
+    region.
     """
     unsigned = set(coverage.unsigned)
 
@@ -136,10 +138,11 @@ def read_writes(
 
 
 def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
-    """Yields the audit records with the fields set that order them across restores and corrections of the clock.
+    """Yields the audit records, annotated so that they can be ordered across restores and clock corrections.
 
-    Each such event begins a new *era*, and timestamps are comparable only within one. A record gets its era relative to
-    the backup's, and the number of restores between the backup and itself.
+    Each restore or correction begins a new period, called an *era*. Timestamps are comparable only within one era. Each
+    record gets two values: its era relative to `backup_era`, and the number of restores between the backup and the
+    record.
     """
     eras = {record.event.chain.era for record in records} - {restored_era}
     restores = sorted(era for era in eras if era > backup_era and follows_restore(era))
@@ -163,9 +166,9 @@ def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int)
 def earliest_date(sources: Sequence[Source], *, region: str, era: int, time: datetime, reporter: Reporter) -> datetime:
     """Returns the timestamp from which to read the audit trail, to find all writes that were made after `time`.
 
-    That is `time` itself, unless the region's clock was later set back, which gave later writes earlier timestamps.
-    `era` numbers the period between clock corrections that `time` belongs to; corrections from earlier periods are
-    ignored.
+    Normally the result is `time` itself. The result is earlier if the region's clock was set back after `time`, because
+    later writes may then have earlier timestamps. Each clock correction starts a new numbered period, and `era` is the
+    period that contains `time`. Corrections from earlier periods are ignored.
     """
     while True:
         query = Query(period=Period(time.replace(microsecond=0), ALWAYS.end), operation="CorrectTime")
