@@ -6,17 +6,13 @@ The file never contains a secret: for the seal it gives the path of a key file, 
 `make api` copies the docstrings of the tables below into docs/reference/configuration.md.
 """
 
-import difflib
 import ipaddress
-import json
 import os
 import re
-import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
-from enum import StrEnum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -25,24 +21,31 @@ from keycluster.cluster.environment import Bucket
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
-from keycluster.cluster.text import name_of, read_text
 from keycluster.cluster.types import MILLISECOND, NodeId
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.addresses import AddressMalformed, split_address
-from keycluster.node.seal_config import SealConfig as SealConfig  # noqa: PLC0414
-from keycluster.node.seal_config import SealKind as SealKind  # noqa: PLC0414
-from keycluster.node.seal_config import SealSettingError, parse_seals, settings_of
-from keycluster.node.seal_config import SealTable as SealTable  # noqa: PLC0414
-
-CONFIG_BYTES_MAX = 65_536
+from keycluster.node.settings.addresses import split_address
+from keycluster.node.settings.listeners import (
+    METRICS_CONNECTIONS_MAX,
+    CertificatePaths,
+    ListenerConfig,
+    ListenerTable,
+    MetricsConfig,
+    checked_listener,
+    checked_metrics,
+    ip_address_has,
+)
+from keycluster.node.settings.seals import (
+    SealConfig,
+    SealTable,
+    checked_seal,
+    seal_lines,
+)
+from keycluster.node.settings.toml_file import ConfigError, read_toml, refuse_unknown_names, toml_line
+from keycluster.node.settings.values import NAME, NAME_TEXT, check_name, checked_path, one_of, parse_objects
 
 DEV_SETTINGS = "dev.json"
 """The file that marks a `keycluster dev` directory, whose nodes are in REGION/NODE/ below it."""
 
-NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,62}[A-Za-z0-9])?", re.ASCII)
-"""Node ids and AZs: safe in file names and log lines. An X.509 common name has at most 64 characters (RFC 5280)."""
-
-"""Region names, as in ARNs. The limit of 32 characters keeps the common names of the region's CAs within 64."""
 
 LEASE_MS_DEFAULT = 1_000
 ELECTION_MS_DEFAULT = 300
@@ -57,9 +60,6 @@ HEARTBEATS_PER_ELECTION_MIN = 3
 NATIVE_CONNECTIONS_MAX = 4_096
 AWS_CONNECTIONS_MAX = 1_024
 PEER_CONNECTIONS_MAX = 256
-METRICS_CONNECTIONS_MAX = 16
-CONNECTIONS_LIMIT = 100_000
-"""The largest `connections_max` that the file may set. File descriptors run out before that."""
 
 CACHE_BYTES_MIN = 1 << 20
 CACHE_BYTES_LIMIT = 1 << 36
@@ -92,39 +92,6 @@ KEEP_DAYS_MAX = 36_500
 ARCHIVE_DAYS_DEFAULT = 14
 KEEP_BYTES_MIN = 1_000_000
 KEEP_BYTES_MAX = 1 << 60
-
-BUCKET_URL = re.compile(r"s3://([A-Za-z0-9][A-Za-z0-9._-]{1,62})(?:/([A-Za-z0-9/!_.*'()-]{0,500}))?", re.ASCII)
-"""Bucket URLs whose characters need no escaping in S3. Some S3-compatible servers allow capitals and _ in bucket names.
-"""
-_URL = re.compile(r"[A-Za-z0-9+.-]+:/")
-
-_AT_FAULT = re.compile(r"\(at line (\d+), column (\d+)\)$")
-
-E = TypeVar("E", bound=StrEnum)
-
-
-class ConfigError(Exception):
-    """The configuration is invalid. The message is one line that gives the file, the setting and the remedy."""
-
-
-@dataclass(frozen=True, slots=True)
-class ListenerConfig:
-    """One port: the address on which it listens, and the address at which others reach it. Both are `host:port`."""
-
-    listen: str
-    advertised: str
-    tls: bool
-    connections_max: int
-    is_dev: bool = False
-    """Whether this is the AWS API of a `keycluster dev` node, which may be plain HTTP beyond loopback."""
-
-
-@dataclass(frozen=True, slots=True)
-class CertificatePaths:
-    """The PEM files of a certificate that the operator provides."""
-
-    certificate: Path
-    private_key: Path
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,17 +148,6 @@ class ArchiveConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class MetricsConfig:
-    """The listener for monitoring systems. It has no authentication."""
-
-    listen: str
-    tls: bool = False
-    connections_max: int = METRICS_CONNECTIONS_MAX
-    is_default: bool = False
-    """True if the file has no `[metrics]` section. The node then runs without metrics if the port is in use."""
-
-
-@dataclass(frozen=True, slots=True)
 class NodeConfig:
     """A validated node configuration. All paths are absolute."""
 
@@ -230,15 +186,6 @@ class NodeConfig:
     @property
     def has_bucket(self) -> bool:
         return any(isinstance(place, Bucket) for place in self.stores.values())
-
-
-class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
-    listen: str
-    """`HOST:PORT` to listen on. `0.0.0.0` means all IPv4 addresses of the machine."""
-    advertised: str | UnsetType = UNSET
-    """`HOST:PORT` at which others reach this port. Required if `listen` is a wildcard address."""
-    connections_max: int | UnsetType = UNSET
-    """Maximum number of concurrent connections, up to 100000."""
 
 
 class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
@@ -404,35 +351,6 @@ def config_of(table: dict[str, Any], *, folder: Path) -> NodeConfig:
     return _checked(file, folder)
 
 
-def read_toml(content: bytes) -> dict[str, Any]:
-    """Parses a configuration file's TOML without validating the settings. Raises `ConfigError`."""
-    if len(content) > CONFIG_BYTES_MAX:
-        raise ConfigError(f"longer than {CONFIG_BYTES_MAX} bytes")
-    try:
-        text = read_text(content)
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
-    return parse_toml(text)
-
-
-def parse_toml(text: str) -> dict[str, Any]:
-    """Raises `ConfigError` if the text isn't TOML."""
-    try:
-        return tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"not TOML: {error}{_odd_character(str(error), text)}") from None
-
-
-def _odd_character(error: str, text: str) -> str:
-    """Names the character that caused a TOML error, since it may look like a valid quotation mark or space."""
-    found = _AT_FAULT.search(error)
-    if found is None:
-        return ""
-    line = text.split("\n")[int(found[1]) - 1]
-    character = line[int(found[2]) - 1 :][:1]
-    return f": {name_of(character)}" if character.strip(" ") else ""
-
-
 def write_config(config: NodeConfig) -> str:
     """Returns TOML that `parse_config` reads back as `config`."""
     lines = [
@@ -469,12 +387,6 @@ def _balancing_lines(balancing: BalancingConfig) -> Iterator[str]:
             yield toml_line(name, value)
 
 
-def seal_lines(seal: SealConfig) -> Iterator[str]:
-    for one in seal.each:
-        yield "\n[[seal]]\n" if seal.spares else "\n[seal]\n"
-        yield from (toml_line(name, value) for name, value in settings_of(one))
-
-
 def _audit_lines(audit: AuditConfig) -> Iterator[str]:
     yield "\n[audit]\n"
     if audit.objects is not None:
@@ -506,36 +418,6 @@ def _metrics_lines(metrics: MetricsConfig | None) -> Iterator[str]:
     if metrics is not None:
         yield toml_line("tls", metrics.tls)
         yield toml_line("connections_max", metrics.connections_max)
-
-
-def toml_line(name: str, value: str | int | Sequence[str]) -> str:
-    # A JSON string is also a TOML basic string, except that TOML requires U+007F to be escaped.
-    return f"{name} = {json.dumps(value, ensure_ascii=False)}\n".replace("\x7f", "\\u007f")
-
-
-def refuse_unknown_names(table: dict[str, Any], tables: Mapping[str, type[Struct]]) -> None:
-    """Raises `ConfigError` for an unknown name. Unlike msgspec's own check, it suggests the closest known name."""
-    for _, _, error in unknown_names(table, tables):
-        raise ConfigError(error)
-
-
-def unknown_names(
-    table: dict[str, Any], tables: Mapping[str, type[Struct]]
-) -> Iterator[tuple[dict[str, Any], str, str]]:
-    """Yields the table, the name and an error message for each unknown name.
-
-    In `tables`, the top-level table has the empty name.
-    """
-    for place, kind in tables.items():
-        found = table if not place else table.get(place)
-        known = [field.encode_name for field in msgspec.structs.fields(kind)]
-        each = [item for item in (found if isinstance(found, list) else [found]) if isinstance(item, dict)]
-        for inner, name in [(item, key) for item in each for key in item]:
-            if name not in known:
-                close = difflib.get_close_matches(name, known, n=1)
-                meant = f"did you mean {close[0]!r}?" if close else f"valid names: {', '.join(known)}"
-                where = f"[{place}]" if place else "the top-level table"
-                yield inner, name, f"unknown name {name!r} in {where}; {meant}"
 
 
 def _checked(file: _File, folder: Path) -> NodeConfig:
@@ -570,54 +452,12 @@ def _is_in_dev(folder: Path) -> bool:
     return os.path.isfile(folder.parent.parent / DEV_SETTINGS)  # Unlike pathlib, also without permission to look.
 
 
-NAME_TEXT = "at most 64 ASCII letters, digits or _ . -, starting and ending with a letter or digit"
-
-
-def check_name(place: str, value: str, allowed: re.Pattern[str], allowed_text: str) -> None:
-    if not allowed.fullmatch(value):
-        raise ConfigError(f"{place}: {value[:100]!r} is not a valid name; use {allowed_text}")
-
-
-def one_of(place: str, value: str, choices: type[E]) -> E:
-    try:
-        return choices(value)
-    except ValueError:
-        known = " or ".join(json.dumps(choice.value) for choice in choices)
-        raise ConfigError(f"{place}: {value[:100]!r} is not {known}") from None
-
-
-def checked_path(place: str, value: str, folder: Path) -> Path:
-    if not value or "\0" in value:
-        raise ConfigError(f"{place}: a path is needed")
-    return folder / value
-
-
-def checked_seal(seal: SealTable | Sequence[SealTable], folder: Path, data: Path) -> SealConfig:
-    try:
-        return parse_seals(seal, folder, data)
-    except SealSettingError as error:
-        raise ConfigError(str(error)) from None
-
-
-def checked_listener(
-    place: str, server: ListenerTable, *, tls: bool, connections_default: int, is_dev: bool = False
-) -> ListenerConfig:
-    connections = connections_default if isinstance(server.connections_max, UnsetType) else server.connections_max
-    _check_port(place, server.listen, may_be_exposed=tls or is_dev, connections=connections)
-    advertised = server.listen if isinstance(server.advertised, UnsetType) else server.advertised
-    if _is(_host(f"{place}.advertised", advertised), "is_unspecified"):
-        raise ConfigError(
-            f"{place}.advertised: must be an address at which others can reach this node, not {advertised!r}"
-        )
-    return ListenerConfig(server.listen, advertised, tls=tls, connections_max=connections, is_dev=is_dev)
-
-
 def _balancing(aws: _AwsListener, folder: Path) -> BalancingConfig:
     for place, entries, most in (("names", aws.names, AWS_NAMES_MAX), ("proxies", aws.proxies, PROXIES_MAX)):
         if len(entries) > most:
             raise ConfigError(f"aws.{place}: must have at most {most} entries, not {len(entries)}")
     for name in aws.names:
-        if not HOST_NAME.fullmatch(name) and not _is(name, "version"):
+        if not HOST_NAME.fullmatch(name) and not ip_address_has(name, "version"):
             raise ConfigError(f"aws.names: {name[:100]!r} is not an ASCII host name or an IP address, without a port")
     for proxy in aws.proxies:
         _check_proxy(proxy)
@@ -654,39 +494,6 @@ def _metrics(metrics: _Metrics | UnsetType) -> MetricsConfig | None:
     if isinstance(metrics, UnsetType):
         return MetricsConfig(METRICS_LISTEN_DEFAULT, is_default=True)
     return checked_metrics(MetricsConfig(metrics.listen, metrics.tls, metrics.connections_max))
-
-
-def checked_metrics(metrics: MetricsConfig) -> MetricsConfig | None:
-    """Returns None if the port is disabled. Raises `ConfigError`."""
-    if not metrics.listen:
-        return None
-    _check_port("metrics", metrics.listen, may_be_exposed=metrics.tls, connections=metrics.connections_max)
-    return metrics
-
-
-def _check_port(place: str, listen: str, *, may_be_exposed: bool, connections: int) -> None:
-    host = _host(f"{place}.listen", listen)
-    if not may_be_exposed and not (host == "localhost" or _is(host, "is_loopback")):
-        raise ConfigError(f"{place}.listen: must be a loopback address unless TLS is on, not {listen!r}")
-    if not 1 <= connections <= CONNECTIONS_LIMIT:
-        raise ConfigError(f"{place}.connections_max: must be 1 to {CONNECTIONS_LIMIT}, not {connections}")
-
-
-def _host(place: str, address: str) -> str:
-    try:
-        host, port = split_address(address)
-    except AddressMalformed as error:
-        raise ConfigError(f"{place}: {error}") from None
-    if port == 0:
-        raise ConfigError(f"{place}: {address!r} needs a fixed port other than 0, so that others can reach it")
-    return host
-
-
-def _is(host: str, what: str) -> bool:
-    try:
-        return bool(getattr(ipaddress.ip_address(host), what))
-    except ValueError:  # The host is a name, not an IP address.
-        return False
 
 
 def _timing(timing: _Timing) -> TimingConfig:
@@ -748,17 +555,6 @@ def _optional(place: str, said: int | UnsetType, least: int, most: int) -> int |
     if not least <= said <= most:
         raise ConfigError(f"{place}: must be {least} to {most}, not {said}")
     return said
-
-
-def parse_objects(place: str, value: str, folder: Path) -> Path | Bucket:
-    """Parses a bucket URL or a directory path, resolving a relative path from `folder`. Raises `ConfigError`."""
-    if not _URL.match(value):
-        return checked_path(place, value, folder)
-    found = BUCKET_URL.fullmatch(value)
-    prefix = (found[2] or "").removesuffix("/") if found else ""
-    if found is None or (prefix and {"", ".", ".."} & set(prefix.split("/"))):
-        raise ConfigError(f"{place}: {value[:100]!r} is neither a path nor s3://BUCKET[/PREFIX]")
-    return Bucket(found[1], prefix)
 
 
 def node_hosts(config: NodeConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -31,14 +31,15 @@ from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import Spool
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit.use_reports import KeyUseReporter
-from keycluster.node.config import ListenerConfig, NodeConfig
+from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.links.server import LinkServer
 from keycluster.node.multi_region.receiver import KeyReceiver
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.operations.framework.operator_context import OperatorCall
-from keycluster.node.seal_config import sealing_regions
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import sealing_regions
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 

@@ -19,8 +19,10 @@ import trio
 
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.wire.admin import NodeInspection
-from keycluster.node.config import NODE_TABLES, ConfigError, NodeConfig, SealConfig, SealKind, load_config, write_config
+from keycluster.node.config import NODE_TABLES, NodeConfig, load_config, write_config
 from keycluster.node.seals.command_files import plain_files
+from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup import systemd
 from keycluster.node.startup.checks import check_startup
 from keycluster.node.startup.findings import Finding, NextStart, risk, skipped

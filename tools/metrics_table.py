@@ -2,8 +2,9 @@
 
 from typing import Any, Final
 
-from keycluster.node.monitoring.catalogue import METRICS, Metric
+from keycluster.node.monitoring.catalogue import METRICS
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
+from keycluster.node.monitoring.metric import Metric
 
 _HEAD: Final = "| metric | kind | labels | meaning |\n| --- | --- | --- | --- |\n"
 

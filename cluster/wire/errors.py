@@ -427,3 +427,14 @@ def error_of(code: str, message: str) -> KmsError:
     error = KmsError(message)
     error.code = code  # type: ignore[misc]  # Shadows the class attribute for this instance.
     return error
+
+
+def without_trace(error: KmsError) -> KmsError:
+    """Strips the traceback and chained exceptions from an error that will be sent as a response, and returns it.
+
+    A traceback refers to stack frames, and through them to the request and to the list that contains this result. Such
+    a cycle stays in memory until the garbage collector runs, and a client whose large requests are rejected could
+    exhaust memory before then.
+    """
+    error.__traceback__ = error.__context__ = error.__cause__ = None
+    return error

@@ -9,8 +9,8 @@ from keycluster.cluster.environment import Network
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.kms_plugin import KmsPlugin
 from keycluster.node.api.http import HttpRequest
-from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring.listener import PLAIN, Answer, ProbeListener
+from keycluster.node.settings.listeners import MetricsConfig
 
 CHECK_S_MAX: Final = 3.0
 USABLE_S: Final = 90.0

@@ -29,6 +29,7 @@ from keycluster.cluster.wire.errors import (
     KmsError,
     ThrottlingException,
     UnrecognizedClientException,
+    without_trace,
 )
 from keycluster.cluster.wire.nodes import NODE_HEADER, PROBE_USER_AGENT
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
@@ -51,7 +52,7 @@ from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.sigv4 import SignedRequest
 from keycluster.node.api.unsigned import anonymous_caller, on_record
-from keycluster.node.audit.call_result import CallResult, without_trace
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.operations.caches.credential import Credential

@@ -57,6 +57,7 @@ from keycluster.cluster.wire.errors import (
     UnknownOperationException,
     UnrecognizedClientException,
     ValidationException,
+    without_trace,
 )
 from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.cluster.wire.strict import StrictDecoder
@@ -66,7 +67,7 @@ from keycluster.node.api.refusal_log import RefusalLog
 from keycluster.node.api.route import DelayedRefusal, OperatorHandler, PendingRequest, RequestOptions, Route
 from keycluster.node.api.slow_work import SlowWorkPool
 from keycluster.node.api.store_calls import StoreCalls, answer_of, logged_as
-from keycluster.node.audit.call_result import CallDetails, CallResult, without_trace
+from keycluster.node.audit.call_result import CallDetails, CallResult
 from keycluster.node.audit.gate import STATUS
 from keycluster.node.audit.record import GET_RESOURCES
 from keycluster.node.audit.resources import find_resources, names_other_account

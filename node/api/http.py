@@ -17,9 +17,9 @@ from keycluster.cluster.wire.errors import (
     KmsError,
     SerializationException,
     UnknownOperationException,
+    without_trace,
 )
 from keycluster.node.api.limits import READ_BYTES, ServerLimits
-from keycluster.node.audit.call_result import without_trace
 
 CONTENT_TYPE: Final = b"application/x-amz-json-1.1"
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"

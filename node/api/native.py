@@ -29,6 +29,7 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     UnknownOperationException,
     UnrecognizedClientException,
+    without_trace,
 )
 from keycluster.cluster.wire.frames import (
     Failure,
@@ -68,7 +69,7 @@ from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
 from keycluster.node.api.unsigned import anonymous_caller, on_record
-from keycluster.node.audit.call_result import CallResult, without_trace
+from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import STATUS, Gate, Released
 from keycluster.node.audit.record import JOIN, LOG_IN, PREVIEW_JOIN, RequestOrigin
 from keycluster.node.audit.spool import RecordNotDurable

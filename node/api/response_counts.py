@@ -10,13 +10,10 @@ from typing import Final
 from msgspec import Struct
 
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.api.latency_buckets import BOUNDS_S
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import JOIN, LOG_IN
 from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
-
-BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Upper bounds of the latency histogram's buckets. A fast response waits for one disk sync, and a write also for the
-other nodes' syncs. Anything slower waited for an election or for HSMs."""
 
 UNKNOWN: Final = "unknown"
 """The operation label for a request that was rejected before its name was read, or that names no known operation."""

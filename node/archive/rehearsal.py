@@ -12,11 +12,13 @@ from keycluster.cluster.state_machine.sealed_rows import sealed_rows
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.node.archive.replay import Replay
 from keycluster.node.backup.format import BackupRefused
-from keycluster.node.config import ListenerConfig, NodeConfig, SealConfig, SealKind
+from keycluster.node.config import NodeConfig
 from keycluster.node.identity.access_keys import generate_access_key
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.rotation.steps import unsealed
 from keycluster.node.seals.sealing import Seal, SealTag
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 SEAL_BYTES: Final = 32
 _UNUSED: Final = ListenerConfig("localhost:1", "localhost:1", tls=True, connections_max=1)

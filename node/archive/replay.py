@@ -30,7 +30,8 @@ from keycluster.node.archive.times import JITTER_NS, AmbiguousTime, Passage
 from keycluster.node.backup.file import Progress
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.backup.state_files import install_backup, snapshot_as_backup
-from keycluster.node.identity.recovery_key import OpenRecoveryKey, open_generations
+from keycluster.node.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.identity.recovery_wraps import open_generations
 
 COPY_NAME: Final = "snapshot"
 BATCH_ENTRIES: Final = 512

@@ -21,11 +21,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from keycluster.cluster import features
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import time_of
 from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.versions import KNOWN, Since, encode
 from keycluster.node.backup.format import HASH_BYTES, PREFIX_BYTES, SECRET_BYTES, BackupRefused, part_cipher

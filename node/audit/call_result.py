@@ -71,14 +71,3 @@ class CallResult(msgspec.Struct, frozen=True):
     logged_as: str = ""
     """The request id in the HSMs' logs or a linked region's trail. The response and the audit record use it too."""
     details: CallDetails | None = None
-
-
-def without_trace(error: KmsError) -> KmsError:
-    """Strips the traceback and chained exceptions from an error that will be sent as a response, and returns it.
-
-    A traceback refers to stack frames, and through them to the request and to the list that contains this result. Such
-    a cycle stays in memory until the garbage collector runs, and a client whose large requests are rejected could
-    exhaust memory before then.
-    """
-    error.__traceback__ = error.__context__ = error.__cause__ = None
-    return error

@@ -31,9 +31,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Meta, Struct
 
 from keycluster.cluster.crypto.hierarchy import Generations
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import SnapshotMeta
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.schema.region.records import TimelineFork
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import Since, encode

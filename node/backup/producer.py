@@ -31,7 +31,8 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.backup.format import PART_BYTES, PartCipher, begin_backup, read_head
 from keycluster.node.consensus.interface import Consensus, NoSpaceForCopy, StateCopy
 from keycluster.node.identity.domain_keys import lacking
-from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key, seal_recovery_key
+from keycluster.node.identity.recovery_key import RecoveryKey
+from keycluster.node.identity.recovery_wraps import open_authentication_key, seal_recovery_key
 
 KEPT_S: Final = 60.0
 """Time for which a backup is kept after its last read. Longer than a client takes to resume after a broken connection.

@@ -1,12 +1,9 @@
 """Reports whether the region could be restored: its recovery key and its newest verified backup."""
 
 from keycluster.cluster import features
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.backups import (
-    load_current_backup,
-    load_recovery_key,
-    recovery_key_id,
-)
+from keycluster.cluster.schema.region.backups import load_current_backup, load_recovery_key
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus, KeyStoreProtection

@@ -32,28 +32,18 @@ from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.config import (
+from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.settings.listeners import (
     METRICS_CONNECTIONS_MAX,
-    NAME,
-    NAME_TEXT,
-    ConfigError,
     ListenerConfig,
     ListenerTable,
     MetricsConfig,
-    SealConfig,
-    SealTable,
-    check_name,
     checked_listener,
     checked_metrics,
-    checked_path,
-    checked_seal,
-    one_of,
-    read_toml,
-    refuse_unknown_names,
-    seal_lines,
-    toml_line,
 )
-from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.settings.seals import SealConfig, SealTable, checked_seal, seal_lines
+from keycluster.node.settings.toml_file import ConfigError, read_toml, refuse_unknown_names, toml_line
+from keycluster.node.settings.values import NAME, NAME_TEXT, check_name, checked_path, one_of
 
 LINK_CONNECTIONS_MAX: Final = 1_024
 KMIP_PORT: Final = 5696

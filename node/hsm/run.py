@@ -20,7 +20,6 @@ from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
-from keycluster.node.config import ListenerConfig
 from keycluster.node.hsm.applications.commands import ApplicationCommands
 from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
@@ -54,6 +53,7 @@ from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
 from keycluster.node.identity.pki import public_key_of
+from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.store_upkeep import StoreUpkeep
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)

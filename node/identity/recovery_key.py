@@ -2,16 +2,11 @@
 
 The whole key is derived from a secret of 32 random bytes. The secret is never on a node: it exists only as shares that
 people keep (`recovery_shares.py`). Nodes have the public key, and the authentication key, which is sealed in the
-region's state.
+region's state (`recovery_wraps.py`).
 
     salt               = b"keycluster/recovery-key/1"
     private key        = HKDF-SHA-256(secret, salt, info = b"key pair"), 96 bytes: as in `Entropy.new_wrap_key_pair`
     authentication key = HKDF-SHA-256(secret, salt, info = b"authentication"), 32 bytes
-
-The region's state holds each domain key generation wrapped to the public key with HPKE, so that a disk can still be
-decrypted when all seals are lost:
-
-    wrap info = b"keycluster/recovery-wrap/1" ‖ generation u32 ‖ region                                 (big-endian)
 
 Anybody can encrypt to the public key. The authentication key lets a restore verify that a backup is the region's own,
 and not a forgery with which an attacker would get applications to encrypt under keys that they know.
@@ -27,10 +22,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from keycluster.cluster.crypto.hierarchy import Generations, Keyring, Purpose
-from keycluster.cluster.crypto.token import NONCE_BYTES, open_secret, seal_secret
-from keycluster.cluster.environment import Entropy, WrapKeyPair
-from keycluster.cluster.schema.region.backups import RecoveryKeyRecord, SetRecoveryKey, recovery_key_id
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
+from keycluster.cluster.environment import WrapKeyPair
 
 SECRET_BYTES: Final = 32
 AUTHENTICATION_BYTES: Final = 32
@@ -38,7 +31,6 @@ MLKEM_SEED_BYTES: Final = 64
 X25519_KEY_BYTES: Final = 32
 SALT: Final = b"keycluster/recovery-key/1"
 FINGERPRINT_LABEL: Final = b"keycluster/recovery-fingerprint/1"
-WRAP_LABEL: Final = b"keycluster/recovery-wrap/1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,54 +79,6 @@ def derive_recovery_key(secret: bytes) -> OpenRecoveryKey:
     curve = X25519PrivateKey.from_private_bytes(private[MLKEM_SEED_BYTES:])
     public = lattice.public_key().public_bytes_raw() + curve.public_key().public_bytes_raw()
     return OpenRecoveryKey(WrapKeyPair(private, public), _derived(secret, b"authentication", AUTHENTICATION_BYTES))
-
-
-def seal_recovery_key(
-    key: RecoveryKey, generations: Generations, *, replaces: bytes, keyring: Keyring, entropy: Entropy
-) -> SetRecoveryKey:
-    """Builds the command that sets the region's recovery key. `replaces` is the current public key, if there is one."""
-    wraps = tuple(
-        (number, wrap_for_recovery(number, generation, to=key.public_key, region=keyring.region, entropy=entropy))
-        for number, generation in generations
-    )
-    sealed = seal_secret(
-        keyring,
-        keyring.newest,
-        Purpose.RECOVERY,
-        secret=key.authentication_key,
-        owner=_owner(key.public_key),
-        nonce=entropy.random_bytes(NONCE_BYTES),
-    )
-    return SetRecoveryKey(key.public_key, sealed, wraps, replaces)
-
-
-def wrap_for_recovery(number: int, generation: bytes, *, to: bytes, region: str, entropy: Entropy) -> bytes:
-    return entropy.wrap(generation, to=to, info=_wrap_info(region, number))
-
-
-def open_generations(record: RecoveryKeyRecord, key: OpenRecoveryKey, *, region: str, entropy: Entropy) -> Generations:
-    """Unwraps the domain keys with the recovery key, for a region whose seals are lost. Raises `WrapError`.
-
-    HPKE doesn't authenticate the sender: use `open_authentication_key` to check that the region itself wrote the
-    record.
-    """
-    return tuple(
-        (number, entropy.unwrap(wrapped, key_pair=key.key_pair, info=_wrap_info(region, number)))
-        for number, wrapped in record.wraps
-    )
-
-
-def open_authentication_key(record: RecoveryKeyRecord, keyring: Keyring) -> bytes:
-    """Unseals the recovery key's authentication key. Raises `TokenInvalid` or `GenerationUnknown`."""
-    return open_secret(keyring, Purpose.RECOVERY, record.authentication_sealed, owner=_owner(record.public_key))
-
-
-def _wrap_info(region: str, generation: int) -> bytes:
-    return WRAP_LABEL + generation.to_bytes(4, "big") + region.encode()
-
-
-def _owner(public_key: bytes) -> bytes:
-    return sha256(public_key).digest()
 
 
 def _derived(secret: bytes, info: bytes, length: int) -> bytes:

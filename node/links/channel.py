@@ -27,7 +27,6 @@ from keycluster.cluster.wire.frames import (
     decode_server_greeting,
     encode_greeting,
 )
-from keycluster.node.addresses import AddressMalformed, split_address
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.links.keys import OpenLink, open_link
 from keycluster.node.links.peer_reports import check_incarnation, own_report, store_report
@@ -44,6 +43,7 @@ from keycluster.node.links.protocol import (
     Report,
     Session,
 )
+from keycluster.node.settings.addresses import AddressMalformed, split_address
 
 CONNECT_S_MAX: Final = 3.0
 """The time limit for TCP, TLS and the handshake: four round trips."""

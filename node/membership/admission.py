@@ -41,7 +41,6 @@ from keycluster.cluster.wire.errors import (
     KMSInternalException,
     ValidationException,
 )
-from keycluster.node.addresses import AddressMalformed, split_address
 from keycluster.node.backup.own_keys import find_key
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.peer_link import LeaseTiming
@@ -71,6 +70,7 @@ from keycluster.node.membership.join_token import (
 from keycluster.node.membership.shared_settings import SharedSettings
 from keycluster.node.membership.token_issue import introducible
 from keycluster.node.seals.sealing import Contact, NodeSecrets, wrap_info
+from keycluster.node.settings.addresses import AddressMalformed, split_address
 
 CONTACTS_MAX = 15
 """Maximum number of members listed in a join response, voters first. This covers any reasonable region and fits in one

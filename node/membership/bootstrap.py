@@ -27,7 +27,7 @@ from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, LogIndex, Term, WallTime
 from keycluster.cluster.versions import FIRST, KNOWN
-from keycluster.node.config import ConfigError, NodeConfig, node_hosts
+from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key, seal_access_key
 from keycluster.node.identity.certificates import seal_authority
@@ -39,9 +39,11 @@ from keycluster.node.identity.pki import (
     new_private_key,
     public_key_of_private,
 )
-from keycluster.node.identity.recovery_key import NewRecoveryKey, seal_recovery_key
+from keycluster.node.identity.recovery_key import NewRecoveryKey
+from keycluster.node.identity.recovery_wraps import seal_recovery_key
 from keycluster.node.seals.sealing import NodeSecrets, write_secrets
 from keycluster.node.seals.source import new_seal
+from keycluster.node.settings.toml_file import ConfigError
 
 FIRST_TERM = Term(1)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from keycluster.cluster.schema.region.members import TOKEN_ID_BYTES
-from keycluster.node.addresses import AddressMalformed, split_address
+from keycluster.node.settings.addresses import AddressMalformed, split_address
 
 PREFIX = "keycluster-join-1."
 SECRET_BYTES = 32

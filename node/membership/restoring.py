@@ -36,7 +36,7 @@ from keycluster.cluster.types import AccountId, ClusterTime, LogIndex, RunningTi
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.backup.state_files import install_backup
-from keycluster.node.config import ConfigError, NodeConfig
+from keycluster.node.config import NodeConfig
 from keycluster.node.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, seal_access_key
 from keycluster.node.identity.certificates import open_authority
@@ -45,6 +45,7 @@ from keycluster.node.membership.bootstrap import FoundedRegion, first_member, fi
 from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import Seal, write_secrets
 from keycluster.node.seals.source import new_seal
+from keycluster.node.settings.toml_file import ConfigError
 
 SCANNED: Final = 1_000
 

@@ -19,9 +19,10 @@ from keycluster.cluster.schema.region.public_address import PublicAddressRecord,
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.settings import RecordSettings, SettingsRecord, load_settings
 from keycluster.node.actors import next_look
-from keycluster.node.config import NodeConfig, toml_line, write_config
+from keycluster.node.config import NodeConfig, write_config
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.settings.toml_file import toml_line
 
 LOOK_EVERY_S: Final = 2.0
 _SHARED: Final = {

@@ -9,9 +9,9 @@ store.
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from enum import StrEnum
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
+
+from keycluster.node.monitoring.metric import Kind, Labels, Metric, Times
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
     from keycluster.cluster.wire.admin import ArchiveStatus, NodeInspection
@@ -20,31 +20,6 @@ if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on gen
 PREFIX: Final = "keycluster_"
 TAKEN: Final = ""
 """The value of the `code` label for a successful request."""
-
-
-class Kind(StrEnum):
-    GAUGE = "gauge"
-    COUNTER = "counter"
-    HISTOGRAM = "histogram"
-
-
-Labels = tuple[str, ...]
-Times = list[float]
-"""Histogram values in the layout of `ResponseCounts.times`: a count per bucket, then the sum."""
-
-Snapshot = TypeVar("Snapshot")
-
-
-@dataclass(frozen=True, slots=True)
-class Metric(Generic[Snapshot]):
-    """A Prometheus metric family: values that share a name and differ in their labels."""
-
-    name: str
-    text: str
-    """The description, shown in the docs and as Prometheus' HELP text."""
-    kind: Kind
-    labels: Labels
-    read: Callable[[Snapshot], Mapping[Labels, float | Times]]
 
 
 def _one(

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from enum import StrEnum
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.core import Metric as Family
@@ -12,19 +12,11 @@ from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
 
 from keycluster.cluster.environment import ProcessUsage
-from keycluster.node.api.response_counts import BOUNDS_S
-from keycluster.node.monitoring.catalogue import METRICS, Kind, Metric, Snapshot, Times
+from keycluster.node.api.latency_buckets import BOUNDS_S
+from keycluster.node.monitoring.metric import Kind, Metric, Snapshot, Times
 from keycluster.node.system.process_usage import own_usage, start_time, total
 
-if TYPE_CHECKING:  # An HSM node must not have to import a KMS node's code.
-    from keycluster.node.monitoring.snapshot import MetricsSnapshot
-
 NO_CHILDREN: Final = ProcessUsage()
-
-
-def families(seen: "MetricsSnapshot") -> list[Family]:
-    """Reads all metrics into a snapshot that is independent of the node, so that another thread can render it."""
-    return [family(metric, seen) for metric in METRICS]
 
 
 def family(metric: Metric[Snapshot], seen: Snapshot) -> Family:

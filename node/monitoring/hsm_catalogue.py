@@ -10,7 +10,7 @@ from typing import Final
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_custody import BackupState
 from keycluster.cluster.wire.hsm_officer import Counted
-from keycluster.node.monitoring.catalogue import Kind, Labels, Metric, Times
+from keycluster.node.monitoring.metric import Kind, Labels, Metric, Times
 
 PREFIX: Final = "keycluster_hsm_"
 

@@ -11,7 +11,6 @@ from prometheus_client.core import Metric as Family
 from keycluster.cluster.environment import Environment, ProcessUsage
 from keycluster.cluster.types import SECOND
 from keycluster.node.actors import ActorSpec, OnFailure
-from keycluster.node.config import MetricsConfig
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.durability import AZS_MIN
@@ -20,6 +19,7 @@ from keycluster.node.monitoring.families import NO_CHILDREN, family
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
 from keycluster.node.monitoring.listener import MetricsListener
 from keycluster.node.seals.monitor import SealHealth
+from keycluster.node.settings.listeners import MetricsConfig
 
 DISK_S_MAX: Final = 1.0
 

@@ -4,12 +4,12 @@ It must never harm the node. So each connection is limited to one small request 
 off the event loop and cached for a second, and a node whose port is in use runs without it.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import replace
 from http import HTTPStatus
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 import trio
@@ -26,11 +26,8 @@ from keycluster.cluster.environment import (
 )
 from keycluster.node.api.http import HttpParser, HttpRequest
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES
-from keycluster.node.config import MetricsConfig
-from keycluster.node.monitoring.families import Format, families, write
-
-if TYPE_CHECKING:  # An HSM node must not have to import a KMS node's code.
-    from keycluster.node.monitoring.snapshot import MetricsSnapshot
+from keycluster.node.monitoring.families import Format, write
+from keycluster.node.settings.listeners import MetricsConfig
 
 CONNECTION_S_MAX: Final = 10.0
 """Time limit for one connection. Equal to Prometheus' default scrape timeout."""
@@ -142,29 +139,6 @@ class MetricsListener(ProbeListener):
     async def _collect(self) -> tuple[Iterable[Family], ProcessUsage]:
         """Returns the current metrics, and the resource usage of the node's child processes."""
         raise NotImplementedError
-
-
-class MonitoringListener(MetricsListener):
-    """A KMS node's health checks and metrics."""
-
-    def __init__(
-        self,
-        config: MetricsConfig,
-        *,
-        network: Network,
-        identity: Renewable[TlsIdentity],
-        look: Callable[[], "MetricsSnapshot"],
-    ) -> None:
-        """`look` returns a current snapshot of the node."""
-        super().__init__(config, network=network, identity=identity)
-        self._look = look
-
-    async def _not_ready(self) -> str:
-        return self._look().not_ready()
-
-    async def _collect(self) -> tuple[Iterable[Family], ProcessUsage]:
-        seen = self._look()
-        return families(seen), seen.children_usage
 
 
 async def _read(stream: ByteStream, parser: HttpParser) -> HttpRequest | None:

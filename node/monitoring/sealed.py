@@ -15,8 +15,8 @@ from keycluster.cluster.environment import ByteStream, Network, ServeLimits
 from keycluster.cluster.wire.nodes import SEALED_RESPONSE
 from keycluster.node.api.http import HttpRequest
 from keycluster.node.api.limits import READ_BYTES
-from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring.listener import PLAIN, Answer, ProbeListener
+from keycluster.node.settings.listeners import MetricsConfig
 
 POLL_S: Final = 0.05
 CONNECTION_S_MAX: Final = 1.0

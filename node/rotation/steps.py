@@ -37,7 +37,7 @@ from keycluster.cluster.types import SECOND, ClusterTime, WallTime
 from keycluster.node.identity.certificates import open_authority, seal_authority
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.identity.pki import AUTHORITY_VALIDITY, AuthorityName, is_to_be_renewed, renew_authority
-from keycluster.node.identity.recovery_key import wrap_for_recovery
+from keycluster.node.identity.recovery_wraps import wrap_for_recovery
 from keycluster.node.seals.sealing import wrap_info
 
 ACTIVE_NS: Final = 90 * 24 * 3600 * SECOND

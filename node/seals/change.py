@@ -25,8 +25,6 @@ import msgspec
 
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.text import read_text
-from keycluster.node.config import ConfigError, NodeConfig, SealConfig, SealKind, checked_seal, read_toml, toml_line
-from keycluster.node.seal_config import SealTable, settings_of
 from keycluster.node.seals import control
 from keycluster.node.seals.devices import rejected_pin_file
 from keycluster.node.seals.sealing import (
@@ -50,8 +48,10 @@ from keycluster.node.seals.slots import (
     slot_keys,
     slots_of,
 )
-from keycluster.node.seals.source import HasSeal, owner_of, unenrolled
+from keycluster.node.seals.source import HasSeal, InRegion, owner_of, unenrolled
 from keycluster.node.seals.volatile import is_volatile, volatile_file
+from keycluster.node.settings.seals import SealConfig, SealKind, SealTable, checked_seal, settings_of
+from keycluster.node.settings.toml_file import ConfigError, read_toml, toml_line
 
 _HEADER: Final = r"^[ \t]*\[\[?[ \t]*seal[ \t]*\]\]?"
 _SEAL_TABLE: Final = re.compile(rf"{_HEADER}(.*\n)((?:(?![ \t]*\[(?![ \t]*seal[ \t]*\.)).*\n)*)", re.MULTILINE)
@@ -100,7 +100,7 @@ def change_seal(
     is_renewed = not renewed or (wanted.is_simple and unsealer.has_finished_change)
     if new_text is None and is_renewed and _is_in_sync(config, disk):
         return unsealer.has_finished_change
-    if isinstance(config, NodeConfig):
+    if isinstance(config, InRegion):
         open_secrets(old, region=config.region, node=config.node, data=config.data, disk=disk)
     sealed = read_sealed(config.data, disk)
     kept = _kept_slots(config, wanted, renewed, disk)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from keycluster.node.seal_config import SealConfig
+from keycluster.node.settings.seals import SealConfig
 
 _SHELLS: Final = frozenset({"ash", "bash", "dash", "sh", "zsh"})
 _FILTERS: Final = frozenset(

@@ -19,9 +19,9 @@ from msgspec import Meta, Struct
 
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.wire.admin import SealStatus
-from keycluster.node.seal_config import SealConfig
 from keycluster.node.seals.sealing import Seal, SealError, read_sealed
 from keycluster.node.seals.slots import SlotKey
+from keycluster.node.settings.seals import SealConfig
 
 MESSAGE_BYTES_MAX: Final = 160 << 10
 """Enough for the largest configuration file and eight slots."""

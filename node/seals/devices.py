@@ -10,9 +10,9 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Disk
-from keycluster.node.seal_config import SealConfig, SealKind, is_in_keycluster, key_region, sealing_regions
 from keycluster.node.seals.programs import RESPONSE_BYTES_MAX, HelperRequest, HelperResponse, PinRejected, call_helper
 from keycluster.node.seals.sealing import SealError
+from keycluster.node.settings.seals import SealConfig, SealKind, is_in_keycluster, key_region, sealing_regions
 
 CONTEXT_REGION: Final = "keycluster:seal:region"
 CONTEXT_NODE: Final = "keycluster:seal:node"

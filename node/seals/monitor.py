@@ -19,15 +19,15 @@ import trio
 from keycluster.cluster import features
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.wire.admin import SealStatus
-from keycluster.node.config import ConfigError, NodeConfig, read_toml
-from keycluster.node.seal_config import CREDENTIALS_VARIABLE, SealConfig, SealKind, reads_credential
 from keycluster.node.seals.change import seals_in
 from keycluster.node.seals.devices import decrypt_secret
 from keycluster.node.seals.programs import KILLED_WITHIN_S
 from keycluster.node.seals.sealing import SEALED_NAME, SealError, read_sealed
 from keycluster.node.seals.slots import Unsealer, enrolment_problems, slots_of
-from keycluster.node.seals.source import HasSeal, exposure, owner_of
+from keycluster.node.seals.source import HasSeal, InRegion, exposure, owner_of
 from keycluster.node.seals.volatile import is_volatile, volatile_file
+from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind, reads_credential
+from keycluster.node.settings.toml_file import ConfigError, read_toml
 
 TEST_EVERY_S: Final = 600.0
 RETEST_EVERY_S: Final = 60.0
@@ -77,7 +77,7 @@ class SealMonitor:
         """Held during a round of tests and during a change of seals."""
         self._seals = config.seal
         self._may_go_back = (
-            isinstance(config, NodeConfig) and 0 < (config.hold_version or 0) < features.MOVED_SEAL_ALIASES.since
+            isinstance(config, InRegion) and 0 < (config.hold_version or 0) < features.MOVED_SEAL_ALIASES.since
         )
         pending = (_status(seal, SealState.UNTESTED, "its first test is running") for seal in config.seal.each)
         self.health = SealHealth(tuple(pending), self._problems())

@@ -26,8 +26,8 @@ import msgspec
 import trio
 from msgspec import Struct
 
-from keycluster.node.seal_config import CREDENTIALS_VARIABLE, SealConfig, SealKind
 from keycluster.node.seals.sealing import SealError, SealUnavailable
+from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind
 
 SECRET_BYTES_MIN: Final = 32
 SECRET_BYTES_MAX: Final = 4_096

@@ -21,12 +21,12 @@ import trio
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.wire.admin import SealStatus
 from keycluster.node.actors import ActorSpec, OnFailure
-from keycluster.node.seal_config import SealConfig, sealing_regions
 from keycluster.node.seals import control
 from keycluster.node.seals.control import Prepare, Request, Response, Retest
 from keycluster.node.seals.monitor import SealHealth, SealMonitor
 from keycluster.node.seals.sealing import RESEALED_NAME, SealedContent, SealError
 from keycluster.node.seals.slots import extended
+from keycluster.node.settings.seals import SealConfig, sealing_regions
 
 EVENT_NAME: Final = "ChangeSeals"
 RECORD_S_MAX: Final = 10.0

@@ -25,7 +25,6 @@ from msgspec import Meta, Struct
 
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.text import read_text
-from keycluster.node.seal_config import SEALS_MAX, SealConfig, SealKind
 from keycluster.node.seals.devices import (
     SealOwner,
     decrypt_secret,
@@ -52,6 +51,7 @@ from keycluster.node.seals.sealing import (
     read_sealed,
     seal_bytes,
 )
+from keycluster.node.settings.seals import SEALS_MAX, SealConfig, SealKind
 
 PassphraseSource = Callable[[SealConfig], bytes]
 

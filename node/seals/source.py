@@ -15,10 +15,10 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from keycluster.cluster.environment import Disk, Entropy
-from keycluster.node.config import NodeConfig, SealConfig, SealKind
+from keycluster.cluster.types import NodeId
 from keycluster.node.seals.devices import SealOwner
 from keycluster.node.seals.sealing import (
     PASSPHRASE_BYTES_MAX,
@@ -37,6 +37,7 @@ from keycluster.node.seals.sealing import (
     read_sealed,
 )
 from keycluster.node.seals.slots import Unsealer, decoded_passphrase, enrol, enrolment_problems, slots_of
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 OTHERS_MODE: Final = 0o077
 
@@ -52,6 +53,20 @@ class HasSeal(Protocol):
 
     @property
     def seal(self) -> SealConfig: ...
+
+
+@runtime_checkable
+class InRegion(HasSeal, Protocol):
+    """The further settings of a KMS node. An HSM node belongs to no region."""
+
+    @property
+    def node(self) -> NodeId: ...
+
+    @property
+    def region(self) -> str: ...
+
+    @property
+    def hold_version(self) -> int | None: ...
 
 
 def new_seal(config: HasSeal, *, disk: Disk, entropy: Entropy) -> Seal:
@@ -94,7 +109,7 @@ def uses_slots(config: HasSeal, disk: Disk, name: str = SEALED_NAME) -> bool:
 
 
 def owner_of(config: HasSeal, disk: Disk) -> SealOwner:
-    return SealOwner(config.region if isinstance(config, NodeConfig) else "", config.node, config.data, disk)
+    return SealOwner(config.region if isinstance(config, InRegion) else "", config.node, config.data, disk)
 
 
 def seal_of(config: HasSeal, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:

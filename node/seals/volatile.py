@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from keycluster.node.seal_config import SealConfig, SealKind
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 
 class Mount(NamedTuple):

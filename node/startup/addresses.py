@@ -8,9 +8,9 @@ from typing import Final
 import trio
 
 from keycluster.cluster.dialling.trio_resolver import use_resolver
-from keycluster.node.addresses import split_address
-from keycluster.node.config import ListenerConfig, MetricsConfig, NodeConfig
-from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.config import NodeConfig
+from keycluster.node.settings.addresses import split_address
+from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig
 from keycluster.node.startup.files import is_running
 from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
 from keycluster.node.system.environment import RealDisk
@@ -40,7 +40,7 @@ def check_addresses(start: NextStart) -> Iterator[Finding]:
 
 
 def _listeners(config: Config) -> dict[str, ListenerConfig]:
-    if not isinstance(config, HsmConfig):
+    if isinstance(config, NodeConfig):
         return _node_listeners(config)
     kmip = {} if config.kmip is None else {"kmip": config.kmip}
     return {"link": config.link} | kmip | _metrics_listener(config.metrics)

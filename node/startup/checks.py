@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from typing import Final
 
-from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.config import NodeConfig
 from keycluster.node.startup.addresses import check_addresses
 from keycluster.node.startup.files import check_certificate, check_data
 from keycluster.node.startup.findings import Finding, NextStart, skipped
@@ -38,7 +38,7 @@ def _check_drop_ins(start: NextStart) -> Iterator[Finding]:
 
 
 def _check_token(start: NextStart) -> Iterator[Finding]:
-    module = start.config.token.module if isinstance(start.config, HsmConfig) else None
+    module = None if isinstance(start.config, NodeConfig) else start.config.token.module
     if module is not None and module.is_file():
         yield skipped("token: the login, which only a starting HSM node attempts")
     elif module is not None:

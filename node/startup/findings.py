@@ -3,11 +3,14 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
 
 from keycluster.node.config import NodeConfig
-from keycluster.node.hsm.config import HsmConfig
 
-Config = NodeConfig | HsmConfig
+if TYPE_CHECKING:  # A KMS node must not load an HSM node's code.
+    from keycluster.node.hsm.config import HsmConfig
+
+Config: TypeAlias = "NodeConfig | HsmConfig"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

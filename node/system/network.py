@@ -31,8 +31,8 @@ from keycluster.cluster.environment import (
     TlsIdentity,
     Trusted,
 )
-from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
+from keycluster.node.settings.addresses import join_address, split_address
 from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
 from keycluster.node.system.handshakes import (
     SHORT_STEP_BYTES_MAX,

@@ -19,7 +19,7 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.node.addresses import join_address
+from keycluster.node.settings.addresses import join_address
 from keycluster.node.system.streams import PlainStream
 
 SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"

@@ -26,8 +26,8 @@ import outcome
 import trio
 
 from keycluster.cluster.environment import Receiver, SendRest
-from keycluster.node.addresses import join_address
 from keycluster.node.identity.pki import public_key_of
+from keycluster.node.settings.addresses import join_address
 from keycluster.node.system.ready_sockets import ReadySockets
 
 SOCKET_READ_BYTES = 65_536

@@ -17,12 +17,12 @@ from keycluster.client.endpoints import Credentials
 from keycluster.cluster.crypto.blob import Blob, BlobKey, parse_blob
 from keycluster.cluster.crypto.encryption_context import canonical_context
 from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.crypto.token import open_backing_key
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.keys.records import RotationType, load_key
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.schema.region.archive import load_archive, unarchived_keys
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import KeyId, LogIndex
 from keycluster.cluster.wire import operations as wire

@@ -28,8 +28,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND, AccountId, NodeId
 from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
-from keycluster.node.addresses import split_address
-from keycluster.node.config import ArchiveConfig, AuditConfig, ListenerConfig, NodeConfig, SealConfig, SealKind
+from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -39,6 +38,9 @@ from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import request_type
 from keycluster.node.release import THIS_RELEASE
+from keycluster.node.settings.addresses import split_address
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.checks.logs import captured_logs
 from keycluster.simulations.region.checks.state_checks import StateChecks

@@ -22,7 +22,7 @@ from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import ByteStream, DialError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.addresses import split_address
+from keycluster.node.settings.addresses import split_address
 from keycluster.node.system.streams import PlainStream
 from keycluster.simulations.torture.audit_check import ReceivedResponses
 from keycluster.simulations.torture.region import HOST, NodePorts, TortureRegion

@@ -23,8 +23,9 @@ import trio
 from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.types import NodeId
-from keycluster.node.addresses import split_address
-from keycluster.node.config import ListenerConfig, NodeConfig, load_config, write_config
+from keycluster.node.config import NodeConfig, load_config, write_config
+from keycluster.node.settings.addresses import split_address
+from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.system.hardening import child_environment
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.torture.directory import DEV_LOG, RegionUnfit, locked, prepare

@@ -12,7 +12,7 @@ from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.main import main
 from keycluster.cli.region.config_check import check_config
-from keycluster.node.config import ConfigError
+from keycluster.node.settings.toml_file import ConfigError
 from tests.support.ports import free_port
 from tests.support.region.machines import Machines
 

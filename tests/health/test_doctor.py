@@ -18,18 +18,12 @@ import trio
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.health.catalogue import CHECKS
-from keycluster.node.addresses import split_address
-from keycluster.node.config import (
-    ArchiveConfig,
-    AuditConfig,
-    BalancingConfig,
-    MetricsConfig,
-    SealConfig,
-    SealKind,
-    write_config,
-)
+from keycluster.node.config import ArchiveConfig, AuditConfig, BalancingConfig, write_config
 from keycluster.node.issuers import fetcher
 from keycluster.node.membership.restoring import restore_region
+from keycluster.node.settings.addresses import split_address
+from keycluster.node.settings.listeners import MetricsConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.health.patient import SEAL_SCRIPT, Patient, WrongClock, patient_region
 from tests.support.issuer_server import DOCUMENT, issuer_server, response

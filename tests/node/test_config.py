@@ -14,17 +14,15 @@ from keycluster.node.config import (
     KEEP_DAYS_MAX,
     ArchiveConfig,
     AuditConfig,
-    ConfigError,
-    ListenerConfig,
-    MetricsConfig,
     NodeConfig,
-    SealConfig,
-    SealKind,
     TimingConfig,
     load_config,
     parse_config,
     write_config,
 )
+from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.settings.toml_file import ConfigError
 
 FOLDER = Path("/etc/keycluster")
 
@@ -280,7 +278,7 @@ def test_parser_takes_no_garbage(content: bytes) -> None:
 )
 def test_any_value_in_any_place(place: str, value: object) -> None:
     """A value of the wrong type is refused as such."""
-    from keycluster.node.config import toml_line  # The writer's: one TOML line.
+    from keycluster.node.settings.toml_file import toml_line  # The writer's: one TOML line.
 
     with pytest.raises(ConfigError):
         parse(toml_line(place, value) + GOOD.replace("region =", "zone ="))  # type: ignore[arg-type]  # That is the point.

@@ -4,15 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.node.config import (
-    BalancingConfig,
-    CertificatePaths,
-    ConfigError,
-    NodeConfig,
-    node_hosts,
-    parse_config,
-    write_config,
-)
+from keycluster.node.config import BalancingConfig, NodeConfig, node_hosts, parse_config, write_config
+from keycluster.node.settings.listeners import CertificatePaths
+from keycluster.node.settings.toml_file import ConfigError
 
 FILE = """
 region = "r"

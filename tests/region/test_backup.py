@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.identity.recovery_shares import ShareSet
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies

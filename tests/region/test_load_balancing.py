@@ -15,8 +15,8 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from keycluster.node.addresses import split_address
 from keycluster.node.config import BalancingConfig
+from keycluster.node.settings.addresses import split_address
 from tests.support.node.system.operator_certificates import CompanyCa
 from tests.support.node.system.proxy_headers import proxy_header
 from tests.support.region.balancing import (

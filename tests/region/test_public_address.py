@@ -11,8 +11,8 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.console.settings import read_regions
-from keycluster.node.addresses import split_address
 from keycluster.node.config import BalancingConfig
+from keycluster.node.settings.addresses import split_address
 from tests.support.node.system.operator_certificates import CompanyCa
 from tests.support.region.balancing import reconfigure, stopped_region, wait_until_ready
 from tests.support.region.dev_region import dev_region

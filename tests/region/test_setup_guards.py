@@ -13,7 +13,7 @@ from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.main import main
 from keycluster.cli.region.setup import checks, command, plan, service
 from keycluster.node.config import load_config
-from keycluster.node.seal_config import SealConfig, SealKind
+from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.region.setup_machine import SetupMachine
 
 Run = Callable[..., str]

@@ -4,6 +4,7 @@ from hashlib import sha256
 from typing import Annotated, Any, ClassVar, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
@@ -19,8 +20,6 @@ from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
-
-RECOVERY_KEY_ID_BYTES: Final = 8
 
 
 class RecoveryKeyRecord(Record, frozen=True):
@@ -54,11 +53,6 @@ class LastBackupRecord(Record, frozen=True):
     taken: ClusterTime  # The backup has the state as of this time.
     recovery_key: str  # The id of the recovery key that decrypts it.
     index: Annotated[LogIndex, Since(4)] = LogIndex(0)  # Its last log entry, or 0 if the client didn't say.
-
-
-def recovery_key_id(public_key: bytes) -> str:
-    """The 16 hexadecimal digits by which shares, backups and `status` name a recovery key."""
-    return sha256(public_key).digest()[:RECOVERY_KEY_ID_BYTES].hex()
 
 
 def load_last_backup(state: StateReader) -> LastBackupRecord | None:

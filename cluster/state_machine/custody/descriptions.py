@@ -9,6 +9,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, Final
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.iam.issuers import RegisterIssuer, fingerprint
@@ -27,7 +28,7 @@ from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, RecoverAccessKey
 from keycluster.cluster.schema.region.archive import ReleaseKeyMaterial, StopArchive
-from keycluster.cluster.schema.region.backups import SetRecoveryKey, recovery_key_id
+from keycluster.cluster.schema.region.backups import SetRecoveryKey
 from keycluster.cluster.schema.region.clock import ConfirmTime
 from keycluster.cluster.schema.region.custody import RecoverQuorum, SetQuorum, officer_labels
 from keycluster.cluster.schema.region.members import AdmitMember, IssueJoinToken, RecoverRegion

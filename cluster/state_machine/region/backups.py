@@ -3,6 +3,7 @@
 from typing import Final
 
 from keycluster.cluster import features
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.schema.records import ONLY_ROW, Table, load, store
 from keycluster.cluster.schema.region.backups import (
     FormerRecoveryKey,
@@ -12,7 +13,6 @@ from keycluster.cluster.schema.region.backups import (
     SetRecoveryKey,
     load_last_backup,
     load_recovery_key,
-    recovery_key_id,
 )
 from keycluster.cluster.schema.region.rotation import WRAPPED_BYTES, load_generations
 from keycluster.cluster.state_machine.region.archive import discard_chain

@@ -408,7 +408,7 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
     _protect_secrets()
     from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
     from keycluster.cli.common.secret_delivery import uninterrupted
-    from keycluster.cluster.schema.region.backups import recovery_key_id
+    from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
     from keycluster.node.system.environment import RealEntropy
 
     if not can_hand_out(options, json=output.json):

@@ -144,7 +144,7 @@ def open_state(
 
 
 def _data_directory(path: Path, region: str | None, environment: "Environment") -> Source:
-    from keycluster.cluster.schema.region.backups import recovery_key_id
+    from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
     from keycluster.cluster.store.errors import StoreError
     from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
     from keycluster.node.backup.format import BackupRefused

@@ -23,7 +23,7 @@ from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import FIRST
 from keycluster.node.backup.format import BackupRefused
-from keycluster.node.config import ConfigError, NodeConfig
+from keycluster.node.config import NodeConfig
 from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, holds_node
 from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import (
@@ -38,6 +38,7 @@ from keycluster.node.membership.bootstrap import FoundedRegion, found_region
 from keycluster.node.membership.restoring import RestoreFailed
 from keycluster.node.seals.sealing import SealError, open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.settings.toml_file import ConfigError
 
 EXPECTED: Final = (
     DirectoryTaken,

@@ -29,7 +29,7 @@ from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
-from keycluster.node.config import ConfigError, NodeConfig, SealKind, load_config
+from keycluster.node.config import NodeConfig, load_config
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_directory import DROPPED_NAME, Stores, holds_node, is_dropped, lock_data, open_stores
 from keycluster.node.membership.forgotten import FAREWELL_START
@@ -38,6 +38,8 @@ from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
 from keycluster.node.seals.sealing import NodeSecrets, Seal, SealError, open_secrets
 from keycluster.node.seals.source import open_seal, seal_warning
+from keycluster.node.settings.seals import SealKind
+from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.variables import check_variables
 from keycluster.node.system.children import RealChildren, outlive_children

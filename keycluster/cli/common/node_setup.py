@@ -31,7 +31,8 @@ def hardened() -> "Hardening":
 
 def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, Environment]":
     """Loads the configuration that --config names, and creates the real environment. Raises CommandFailed."""
-    from keycluster.node.config import ConfigError, load_config
+    from keycluster.node.config import load_config
+    from keycluster.node.settings.toml_file import ConfigError
     from keycluster.node.system.environment import real_environment
 
     try:

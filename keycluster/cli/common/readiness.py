@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 from keycluster.cli.common.output import CommandFailed
 
 if TYPE_CHECKING:
-    from keycluster.node.config import MetricsConfig
+    from keycluster.node.settings.listeners import MetricsConfig
 
 TIMEOUT_S: Final = 3.0
 SEALED_S_MAX: Final = 1.0
@@ -16,7 +16,7 @@ _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # On
 
 def monitoring_url(metrics: "MetricsConfig") -> str:
     """Returns the URL of a node's monitoring port on its own machine."""
-    from keycluster.node.addresses import join_address, split_address
+    from keycluster.node.settings.addresses import join_address, split_address
 
     host, port = split_address(metrics.listen)
     return f"{'https' if metrics.tls else 'http'}://{join_address(_LOOPBACK_FOR.get(host, host), port)}"

@@ -80,7 +80,7 @@ def new_recovery_key(
     `before_writing` gets the content of each file for --shares-to, by name, before the first is written.
     `after_printing` gets the words of each share.
     """
-    from keycluster.cluster.schema.region.backups import recovery_key_id
+    from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
     from keycluster.node.identity.recovery_key import SECRET_BYTES, NewRecoveryKey, derive_recovery_key
     from keycluster.node.identity.recovery_shares import split_secret
 

@@ -14,7 +14,6 @@ from keycluster.cluster.environment import Disk
 from keycluster.node.config import NodeConfig
 from keycluster.node.data_directory import is_unfinished
 from keycluster.node.hsm.state.secrets import open_hsm_secrets
-from keycluster.node.seal_config import CREDENTIALS_VARIABLE, SealConfig, SealKind, key_region, reads_credential
 from keycluster.node.seals.devices import is_pin_rejected, refuse_own_region
 from keycluster.node.seals.programs import COMMAND_VARIABLES, program_environment
 from keycluster.node.seals.sealing import (
@@ -30,6 +29,7 @@ from keycluster.node.seals.sealing import (
 )
 from keycluster.node.seals.slots import Unsealer, pair_slots, slots_of, try_new_seal
 from keycluster.node.seals.source import exposure, owner_of, seal_warning, unenrolled, uses_slots
+from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind, key_region, reads_credential
 from keycluster.node.startup.checks import check_startup
 from keycluster.node.startup.files import check_data
 from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning

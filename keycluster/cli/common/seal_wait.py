@@ -19,7 +19,6 @@ from keycluster.cli.common import service_manager
 from keycluster.cli.common.output import printable
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Disk
-from keycluster.node.seal_config import SealConfig, SealKind
 from keycluster.node.seals.sealing import Seal, SealError, SealUnavailable
 from keycluster.node.seals.slots import Unsealer
 from keycluster.node.seals.source import (
@@ -32,6 +31,7 @@ from keycluster.node.seals.source import (
     unenrolled,
     uses_slots,
 )
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_LONGEST_S: Final = 15.0

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.node.identity.recovery_key import OpenRecoveryKey, derive_recovery_key
 from keycluster.node.identity.recovery_shares import (
     WORDS,

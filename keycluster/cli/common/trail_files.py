@@ -71,7 +71,8 @@ def add_bucket_options(parser: argparse.ArgumentParser) -> None:
 
 def parse_place(text: str) -> "Path | Bucket":
     """Parses a directory or an s3:// URL."""
-    from keycluster.node.config import ConfigError, parse_objects
+    from keycluster.node.settings.toml_file import ConfigError
+    from keycluster.node.settings.values import parse_objects
 
     try:
         parsed = parse_objects("", text, Path())

@@ -26,7 +26,6 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.config import ListenerConfig, SealConfig, SealKind
 from keycluster.node.hsm.config import (
     KMIP_CONNECTIONS_MAX,
     LINK_CONNECTIONS_MAX,
@@ -54,6 +53,8 @@ from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import public_key_of_private
 from keycluster.node.seals.sealing import SEALED_NAME
 from keycluster.node.seals.source import open_seal
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 FOLDER: Final = "hsm"
 PASSWORD_FILE: Final = "officer-password"  # noqa: S105

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from keycluster.node.config import ConfigError
+from keycluster.node.settings.toml_file import ConfigError
 
 ENTRIES_MAX: Final = 10_000
 """The limit for each list. YAML's references could otherwise make a small file arbitrarily expensive."""

@@ -66,12 +66,7 @@ from keycluster.node.config import (
     NATIVE_CONNECTIONS_MAX,
     PEER_CONNECTIONS_MAX,
     AuditConfig,
-    ListenerConfig,
-    MetricsConfig,
     NodeConfig,
-    SealConfig,
-    SealKind,
-    parse_objects,
     write_config,
 )
 from keycluster.node.data_directory import DirectoryTaken, holds_node, lock_data
@@ -82,6 +77,9 @@ from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.seals.sealing import SealError, open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.settings.values import parse_objects
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 

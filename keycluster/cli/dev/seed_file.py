@@ -31,9 +31,9 @@ from keycluster.cluster.schema.iam.identities import (
 from keycluster.cluster.schema.limits import ON_DEMAND_ROTATIONS_MAX, check_kind, check_new_alias_name
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.config import ConfigError, parse_toml, refuse_unknown_names
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey, check_access_key
 from keycluster.node.operations import private_key_check
+from keycluster.node.settings.toml_file import ConfigError, parse_toml, refuse_unknown_names
 
 SEED_BYTES_MAX: Final = 4 << 20
 ENTRIES_MAX: Final = 1_000

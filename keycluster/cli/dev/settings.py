@@ -19,7 +19,7 @@ from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX, ConfigError, parse_objects
+from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.identity.access_keys import (
@@ -28,6 +28,8 @@ from keycluster.node.identity.access_keys import (
     check_access_key,
     generate_access_key,
 )
+from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.settings.values import parse_objects
 from keycluster.node.system.environment import RealEntropy
 
 HOST = "127.0.0.1"

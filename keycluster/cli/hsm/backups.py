@@ -32,13 +32,12 @@ from keycluster.cli.hsm.ceremony import member_config, token_pins
 from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
 from keycluster.cluster.crypto.approvals import fingerprint
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetBackupStore, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
-from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.backup_format import (
     BackupFile,
     read_backup,
@@ -74,6 +73,7 @@ from keycluster.node.hsm.tenant import (
     write_tenant,
 )
 from keycluster.node.hsm_link import LinkLost
+from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
 
 REPLACED_TEXT: Final = (

@@ -18,7 +18,6 @@ from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
-from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import Renewal, found_cluster, join_cluster, renew_member
@@ -35,6 +34,7 @@ from keycluster.node.hsm.tenant import (
 )
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import expiry_of
+from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
 
 

@@ -11,7 +11,6 @@ from typing import Final
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.text_files import read_text_file
-from keycluster.node.addresses import AddressMalformed, split_address
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, words_of
 from keycluster.node.hsm.kmip.messages import write_version
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason, Tag
@@ -26,6 +25,7 @@ from keycluster.node.hsm.kmip.ttlv import (
     item_bytes,
     structure,
 )
+from keycluster.node.settings.addresses import AddressMalformed, split_address
 
 REQUEST_S_MAX: Final = 30.0
 ADDRESS_HINT: Final = "give `advertised` from the [kmip] table of a member, and a certificate from the same cluster"

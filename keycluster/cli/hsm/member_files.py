@@ -10,9 +10,9 @@ from keycluster.cli.common.installation import HSM_CONFIG, HSM_DATA
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.seal_options import Seals, read_seals
-from keycluster.node.addresses import join_address, split_address
-from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import hsm_config_of, write_hsm_config
+from keycluster.node.settings.addresses import join_address, split_address
+from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.variables import FILE_NAME
 

@@ -17,7 +17,6 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.actors import ActorSpec, OnFailure, describe
 from keycluster.node.archive.directory import open_archive
-from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.log import NotLogged
@@ -30,6 +29,7 @@ from keycluster.node.seals.monitor import SealMonitor
 from keycluster.node.seals.sealing import Seal, SealedContent, SealError, open_bytes, read_sealed
 from keycluster.node.seals.server import EVENT_NAME, SealChange, SealServer
 from keycluster.node.seals.source import seal_warning
+from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.known_addresses import keep_addresses
 from keycluster.node.system.variables import NodeVariables

@@ -18,8 +18,9 @@ from keycluster.cli.common.installation import service_of
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.seal_check import check_with_seals
 from keycluster.cli.common.users import as_editor, become_owner
-from keycluster.node.config import NODE_TABLES, ConfigError, config_of, read_toml, unknown_names
+from keycluster.node.config import NODE_TABLES, config_of
 from keycluster.node.hsm.config import HSM_TABLES, hsm_config_of, is_hsm_config
+from keycluster.node.settings.toml_file import ConfigError, read_toml, unknown_names
 from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
 from keycluster.node.system.variables import FILE_NAME, has_credentials
 
@@ -97,7 +98,7 @@ def _variables_in(file: Path) -> Mapping[str, str] | None:
 
 def _read(
     table: dict[str, Any], tables: Mapping[str, type[Struct]], check: Callable[[dict[str, Any]], Config]
-) -> tuple[Config | None, list[Finding]]:
+) -> "tuple[Config | None, list[Finding]]":
     """Returns the configuration, or None if it has errors, and all errors. A node would stop at the first."""
     unknown = list(unknown_names(table, tables))
     for inner, name, _ in unknown:

@@ -44,7 +44,7 @@ def _check(options: argparse.Namespace, output: Output) -> int:
     from keycluster.cli.common.environment_file import read_environment_file, replace_environment
     from keycluster.cli.common.users import as_editor, become_editor
     from keycluster.cli.region.config_check import check_config
-    from keycluster.node.config import ConfigError
+    from keycluster.node.settings.toml_file import ConfigError
     from keycluster.node.system.variables import overridden
 
     variables, exists = None, os.path.lexists(options.file)

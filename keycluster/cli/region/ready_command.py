@@ -37,9 +37,10 @@ def _run(options: argparse.Namespace, output: Output) -> None:
 
 
 def _check_configured(path: Path) -> None:
-    from keycluster.node.addresses import split_address
-    from keycluster.node.config import ConfigError, NodeConfig, config_of, read_toml
+    from keycluster.node.config import NodeConfig, config_of
     from keycluster.node.hsm.config import hsm_config_of, is_hsm_config
+    from keycluster.node.settings.addresses import split_address
+    from keycluster.node.settings.toml_file import ConfigError, read_toml
 
     try:
         table = read_toml(path.read_bytes())

@@ -14,9 +14,9 @@ from keycluster.cli.common.output import CommandFailed, Output, printable
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Environment
-    from keycluster.node.seal_config import SealConfig
     from keycluster.node.seals.slots import Slot
     from keycluster.node.seals.source import HasSeal
+    from keycluster.node.settings.seals import SealConfig
 
 NEXT_LINE_S: Final = 1.0
 """The time to wait for a surplus line if standard input stays open."""
@@ -90,9 +90,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _load(path: Path) -> "tuple[HasSeal, Environment]":
     """Loads the configuration of an existing node or HSM node. Raises CommandFailed or OSError."""
-    from keycluster.node.config import ConfigError, config_of, read_toml
+    from keycluster.node.config import config_of
     from keycluster.node.data_directory import holds_node
     from keycluster.node.hsm.config import hsm_config_of
+    from keycluster.node.settings.toml_file import ConfigError, read_toml
     from keycluster.node.system.environment import real_environment
 
     try:
@@ -135,7 +136,7 @@ def _state(seal: "SealConfig", slot: "Slot | None") -> str:
 
 
 def _source(seal: "SealConfig") -> str:
-    from keycluster.node.seal_config import SealKind, key_region
+    from keycluster.node.settings.seals import SealKind, key_region
 
     if seal.kind is SealKind.KMS:
         return f"{seal.key} in {'region' if seal.endpoints else 'AWS region'} {key_region(seal)}"
@@ -149,10 +150,10 @@ def _source(seal: "SealConfig") -> str:
 def _test(options: argparse.Namespace, output: Output) -> int:
     hardened()
     from keycluster.cli.common.users import become_editor, become_owner
-    from keycluster.node.seal_config import CREDENTIALS_VARIABLE, SealKind, reads_credential
     from keycluster.node.seals.sealing import RESEALED_NAME, SEALED_NAME, SealError
     from keycluster.node.seals.slots import Unsealer
     from keycluster.node.seals.source import ask_passphrase, owner_of
+    from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind, reads_credential
 
     become_editor(options.config)
     config, environment = _load(options.config)
@@ -265,7 +266,7 @@ def _report_change(
     is_changed: bool,
     retained: list[str],
 ) -> None:
-    from keycluster.node.seal_config import SealKind
+    from keycluster.node.settings.seals import SealKind
 
     names = [seal.name for seal in wanted.each]
     key_file = str(wanted.path) if wanted.is_simple and wanted.kind is SealKind.KEY_FILE else None
@@ -291,7 +292,7 @@ def _report_change(
 
 def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
     """Returns the seal that --key-file or --passphrase describes."""
-    from keycluster.node.seal_config import SealConfig, SealKind
+    from keycluster.node.settings.seals import SealConfig, SealKind
 
     if present.spares:
         raise CommandFailed("this node has several seals: change them with --add and --remove")
@@ -307,11 +308,11 @@ def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealCon
 def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Environment") -> "SealConfig":
     """Returns the configured seals after --remove and --add. Raises CommandFailed or OSError."""
     from keycluster.cli.common.users import as_editor
-    from keycluster.node.config import ConfigError, read_toml
     from keycluster.node.hsm.config import HsmConfig, refuse_own_token
-    from keycluster.node.seal_config import SealConfig, SealKind, SealSettingError
     from keycluster.node.seals.change import seals_in
     from keycluster.node.seals.sealing import RESEALED_NAME
+    from keycluster.node.settings.seals import SealConfig, SealKind, SealSettingError
+    from keycluster.node.settings.toml_file import ConfigError, read_toml
 
     if not environment.disk.size(config.data / RESEALED_NAME):  # An interrupted call may have removed them already.
         _check_names(options.remove, config)

@@ -32,7 +32,6 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupState, SetBackupStore
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody import backup_store
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup
 from keycluster.node.hsm.custody.coverage import BackupContents
@@ -44,6 +43,7 @@ from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
+from keycluster.node.settings.toml_file import ConfigError
 
 SETTING: Final = BACKUP_RECORDS + b"store"
 """The name of the `OBJECT` record that holds the settings for automatic backups (`SetBackupStore`)."""

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key, l
 from cryptography.x509 import InvalidVersion
 from msgspec import Struct
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire.approvals import NONCE_BYTES
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Clock, Entropy
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
@@ -31,7 +31,6 @@ from keycluster.cluster.wire.hsm_custody import (
 )
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
-from keycluster.node.config import ConfigError
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.automatic import SETTING, AutomaticBackups
 from keycluster.node.hsm.custody.backup_store import parse_store
@@ -43,6 +42,7 @@ from keycluster.node.hsm.facts import content_of, supersedes
 from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.settings.toml_file import ConfigError
 
 BACKUPS_MAX: Final = 4
 """The number of backups that can be read concurrently. A further one cancels the oldest."""

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from msgspec.structs import asdict
 
 from keycluster.cluster.crypto.approvals import fingerprint
-from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.facts import RecordRefused, content_of

@@ -23,7 +23,6 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KMS_USER, Content, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, UserFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, WrapMaskingKey
-from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.facts import RecordSigner, content_of, supersedes
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, custody_records, read_status
@@ -46,6 +45,7 @@ from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.seals.sealing import SEALED_NAME, Seal
 from keycluster.node.seals.source import new_seal, open_seal
+from keycluster.node.settings.addresses import split_address
 
 WRAP_S_MAX: Final = 120.0
 """Timeout for an existing member to wrap the masking key, long enough for a slow PKCS #11 module."""

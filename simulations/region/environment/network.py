@@ -35,7 +35,7 @@ from keycluster.cluster.environment import (
     present,
 )
 from keycluster.cluster.types import SECOND
-from keycluster.node.addresses import join_address, split_address
+from keycluster.node.settings.addresses import join_address, split_address
 from keycluster.node.system.network import DIAL_SECONDS_MAX, PortStatistics
 from keycluster.simulations.region.environment import trust
 from keycluster.simulations.region.environment.links import Links

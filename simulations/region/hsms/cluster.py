@@ -21,7 +21,6 @@ from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_officer import SetPassword
-from keycluster.node.config import ListenerConfig, SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
@@ -30,6 +29,8 @@ from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmMember, LinkLost
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.key_stores.member_link import PAUSE_S_MAX, LinkState
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.simulations.region.hsms.machine import SimHsm
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.step_context import StepContext

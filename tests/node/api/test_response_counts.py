@@ -1,7 +1,8 @@
 """Response metrics."""
 
 from keycluster.cluster.wire.errors import AccessDeniedException, UnknownOperationException
-from keycluster.node.api.response_counts import BOUNDS_S, ResponseCounts
+from keycluster.node.api.latency_buckets import BOUNDS_S
+from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.audit.call_result import CallResult
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
-from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup.file import BackupFile

@@ -6,6 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.schema.keys.records import (
     BackingKey,
     KeyConfig,
@@ -18,7 +19,7 @@ from keycluster.cluster.schema.keys.records import (
 )
 from keycluster.cluster.schema.records import ONLY_ROW, Table, store
 from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSnapshot, ArchiveRecord
-from keycluster.cluster.schema.region.backups import LastBackupRecord, RecoveryKeyRecord, recovery_key_id
+from keycluster.cluster.schema.region.backups import LastBackupRecord, RecoveryKeyRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import SECOND
 from keycluster.node.backup import exposure

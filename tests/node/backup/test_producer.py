@@ -22,7 +22,8 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.backup.producer import BackupProducer, part_checksums
 from keycluster.node.consensus.interface import NoSpaceForCopy, StateCopy
-from keycluster.node.identity.recovery_key import derive_recovery_key, seal_recovery_key
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.identity.recovery_wraps import seal_recovery_key
 from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.context_on_memory import NOW, REGION, MemoryState, StillConsensus
 

@@ -14,13 +14,14 @@ from keycluster.cli.region import ready_command
 from keycluster.cli.region.config_check import check_config
 from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
-from keycluster.node.config import ConfigError, MetricsConfig
 from keycluster.node.hsm.config import parse_hsm_config, write_hsm_config
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.state.certificates import issue
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
+from keycluster.node.settings.listeners import MetricsConfig
+from keycluster.node.settings.toml_file import ConfigError
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import rotate, set_recovery_key
 from tests.support.node.hsm.node_processes import CONFIG

@@ -12,12 +12,13 @@ import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as read_text
 
-from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring import listener
-from keycluster.node.monitoring.catalogue import METRICS, Kind
-from keycluster.node.monitoring.listener import MonitoringListener
+from keycluster.node.monitoring.catalogue import METRICS
+from keycluster.node.monitoring.kms_listener import MonitoringListener
+from keycluster.node.monitoring.metric import Kind
 from keycluster.node.monitoring.snapshot import NO_LEASE, NO_RECORDS, MetricsSnapshot
 from keycluster.node.run import Node
+from keycluster.node.settings.listeners import MetricsConfig
 from keycluster.node.system.network import RealNetwork
 from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, region_in_process
 

@@ -3,8 +3,9 @@
 import re
 
 from keycluster.cluster.wire.errors import ERRORS
-from keycluster.node.monitoring.catalogue import METRICS, Kind
+from keycluster.node.monitoring.catalogue import METRICS
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
+from keycluster.node.monitoring.metric import Kind
 from tests.support.shipped_monitoring import DASHBOARD, QUERIES, ROOT, RULES
 
 HISTOGRAM = ("_bucket", "_sum", "_count")

@@ -28,12 +28,8 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.identity import pki
 from keycluster.node.identity.certificates import seal_authority
-from keycluster.node.identity.recovery_key import (
-    derive_recovery_key,
-    open_authentication_key,
-    open_generations,
-    seal_recovery_key,
-)
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.identity.recovery_wraps import open_authentication_key, open_generations, seal_recovery_key
 from keycluster.node.membership.token_issue import new_join_token
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.steps import next_command

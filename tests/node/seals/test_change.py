@@ -8,10 +8,11 @@ from unittest.mock import patch
 
 import pytest
 
-from keycluster.node.config import NodeConfig, SealConfig, SealKind, parse_config
+from keycluster.node.config import NodeConfig, parse_config
 from keycluster.node.seals import source
 from keycluster.node.seals.change import change_seal
 from keycluster.node.seals.sealing import SEALED_NAME, SealError, open_secrets, write_secrets
+from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.simulations.disk import CrashDisk, DiskGone
 from tests.support.node.identity.seals import (
     BY_KEY_FILE,

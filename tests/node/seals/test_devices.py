@@ -10,7 +10,7 @@ import boto3
 import pytest
 import trio
 
-from keycluster.node.config import SealConfig, SealKind, load_config
+from keycluster.node.config import load_config
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
 from keycluster.node.seals import devices, programs
@@ -18,6 +18,7 @@ from keycluster.node.seals.devices import aws_variables, refuse_cycle
 from keycluster.node.seals.programs import HelperResponse
 from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.seals.source import owner_of
+from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.node.hsm.token import tokens
 from tests.support.node.identity.seals import DISK, REGION, SECRETS, sealed_node, secrets_in, slow_name_server
 from tests.support.node.system.s3_server import moto_server, without_proxies

@@ -5,9 +5,9 @@ import os
 import psutil
 import pytest
 
-from keycluster.node.config import SealConfig, SealKind
 from keycluster.node.seals.programs import command_secret
 from keycluster.node.seals.sealing import SealError, SealUnavailable
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 SECRET = "0123456789abcdef" * 4
 

@@ -11,7 +11,7 @@ import psutil
 import pytest
 import trio
 
-from keycluster.node.config import SealConfig, SealKind, load_config, parse_config
+from keycluster.node.config import load_config, parse_config
 from keycluster.node.seals import control, devices, monitor
 from keycluster.node.seals.change import change_running, change_seal
 from keycluster.node.seals.monitor import SealMonitor
@@ -19,6 +19,7 @@ from keycluster.node.seals.programs import PinRejected
 from keycluster.node.seals.sealing import RESEALED_NAME, SealedFile, SealError
 from keycluster.node.seals.server import SealServer
 from keycluster.node.seals.source import new_seal, open_seal, opens, unenrolled
+from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.node.identity.seals import (
     BY_PASSPHRASE,
     DISK,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from keycluster.node.config import NodeConfig, SealConfig, SealKind, parse_config
+from keycluster.node.config import NodeConfig, parse_config
 from keycluster.node.seals.sealing import (
     PENDING_NAME,
     SEALED_NAME,
@@ -21,6 +21,7 @@ from keycluster.node.seals.sealing import (
     seal_bytes,
 )
 from keycluster.node.seals.source import new_seal, open_seal, read_passphrase, seal_warning
+from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.system.environment import RealDisk, RealEntropy
 
 DISK, ENTROPY = RealDisk(), RealEntropy()
@@ -98,7 +99,7 @@ def test_passphrase_in_a_file_is_refused(tmp_path: Path) -> None:
 def test_passphrase_from_the_terminal_is_not_echoed() -> None:
     """At a terminal the passphrase is asked for, and asked again where it is being chosen."""
     code = (
-        "from keycluster.node.config import SealConfig, SealKind\n"
+        "from keycluster.node.settings.seals import SealConfig, SealKind\n"
         "from keycluster.node.seals.source import read_passphrase\n"
         "print('read', read_passphrase(SealConfig(kind=SealKind.PASSPHRASE), confirm=True))"
     )

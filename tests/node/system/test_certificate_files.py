@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
-from keycluster.node.config import CertificatePaths
+from keycluster.node.settings.listeners import CertificatePaths
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.environment import RealClock
 from tests.support.node.system.operator_certificates import CompanyCa

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from keycluster.node.addresses import split_address
+from keycluster.node.settings.addresses import split_address
 from keycluster.node.system import proxy_protocol
 from keycluster.node.system.network import RealNetwork
 from keycluster.node.system.proxy_protocol import HEADER_BYTES_MAX, HeaderRefused, client_address, header_size

@@ -30,17 +30,7 @@ from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
 from keycluster.cluster.versions import FIRST, Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.cluster.wire.struct_types import learn_struct_types
-from keycluster.node.config import (
-    ArchiveConfig,
-    AuditConfig,
-    ListenerConfig,
-    NodeConfig,
-    SealConfig,
-    SealKind,
-    TimingConfig,
-    load_config,
-    write_config,
-)
+from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig, TimingConfig, load_config, write_config
 from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
@@ -55,6 +45,8 @@ from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.run import Node
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 from tests.support.ports import free_address, free_port

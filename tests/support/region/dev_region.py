@@ -22,8 +22,10 @@ from keycluster.cli.dev.settings import settle
 from keycluster.cli.main import build_parser
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
-from keycluster.node.config import ListenerConfig, NodeConfig, SealConfig, SealKind, write_config
+from keycluster.node.config import NodeConfig, write_config
 from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.processes import ServerProcess, start_node

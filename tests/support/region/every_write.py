@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from keycluster import Credentials, KeyClient, errors, read_endpoints
-from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.identity import pki

@@ -24,11 +24,11 @@ from keycluster.cli.region.setup.certificates import is_valid_for
 from keycluster.cli.region.setup.plan import Goal, Plan
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed
 from keycluster.cluster.schema.region.public_address import host_and_port
-from keycluster.node.addresses import split_address
 from keycluster.node.archive.names import REGION_DIRECTORY
-from keycluster.node.config import NodeConfig, SealConfig, SealKind
+from keycluster.node.config import NodeConfig
 from keycluster.node.membership.joining import JoinFailed, preview_region
-from keycluster.node.seal_config import CREDENTIALS_VARIABLE, reads_credential
+from keycluster.node.settings.addresses import split_address
+from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind, reads_credential
 from keycluster.node.startup.findings import Finding, NextStart, warning
 from keycluster.node.startup.stores import REQUEST_S_MAX
 from keycluster.node.system.environment import open_bucket

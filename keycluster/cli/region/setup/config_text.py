@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from keycluster.node.config import toml_line
+from keycluster.node.settings.toml_file import toml_line
 
 _HEAD: Final = """\
 # A Keycluster node, as `keycluster setup` configured it. Setup never replaces this file. Keep secrets out of it.

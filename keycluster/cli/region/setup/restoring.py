@@ -22,8 +22,8 @@ from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.records import StateReader
 from keycluster.node.backup.own_keys import cycle_text, find_key
-from keycluster.node.config import BUCKET_URL
 from keycluster.node.membership.shared_settings import FormerSettings
+from keycluster.node.settings.values import BUCKET_URL
 from keycluster.node.startup.files import check_certificate
 from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.stores import check_stores

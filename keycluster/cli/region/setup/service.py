@@ -16,9 +16,9 @@ from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, templa
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.users import Identity
 from keycluster.cluster.environment import Disk
-from keycluster.node.config import NodeConfig, SealKind
-from keycluster.node.seal_config import CREDENTIALS_VARIABLE
+from keycluster.node.config import NodeConfig
 from keycluster.node.seals.programs import HELPER_VARIABLES
+from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind
 from keycluster.node.startup.systemd import UNITS, is_booted, mount_unit
 from keycluster.node.system.installation import is_packaged
 

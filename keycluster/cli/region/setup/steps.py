@@ -61,7 +61,7 @@ from keycluster.cluster.environment import Disk, Environment, bucket_variables
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import NodeConfig, SealConfig, SealKind, load_config, read_toml
+from keycluster.node.config import NodeConfig, load_config
 from keycluster.node.data_directory import holds_node, is_unfinished
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key
 from keycluster.node.identity.recovery_key import NewRecoveryKey
@@ -69,6 +69,8 @@ from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import PENDING_NAME
+from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.settings.toml_file import read_toml
 from keycluster.node.startup.paths import can_be_made, path_entries
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.mounts import record_mounts

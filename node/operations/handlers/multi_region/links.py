@@ -16,12 +16,12 @@ from keycluster.cluster.schema.multi_region.links import (
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import NotFoundException, ValidationException
-from keycluster.node.addresses import AddressMalformed, split_address
 from keycluster.node.links.keys import new_link_keys
 from keycluster.node.links.offers import check_not_own_fingerprint, fingerprint, read_offer, write_offer
 from keycluster.node.links.peer_reports import own_addresses
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+from keycluster.node.settings.addresses import AddressMalformed, split_address
 
 
 async def offer_region_link(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:

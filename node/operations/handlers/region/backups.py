@@ -12,7 +12,8 @@ from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.backup.producer import BackupProducer
-from keycluster.node.identity.recovery_key import RecoveryKey, open_authentication_key
+from keycluster.node.identity.recovery_key import RecoveryKey
+from keycluster.node.identity.recovery_wraps import open_authentication_key
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
 

@@ -4,12 +4,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.users import CreateUser
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.records import ONLY_ROW, Table, store
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, DeactivateAccessKey
-from keycluster.cluster.schema.region.backups import RecordBackup, SetRecoveryKey, load_last_backup, recovery_key_id
+from keycluster.cluster.schema.region.backups import RecordBackup, SetRecoveryKey, load_last_backup
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.schema.region.rotation import AuthorityRecord

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.crypto.approvals import request_id
+from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import check_version
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
@@ -16,7 +17,7 @@ from keycluster.cluster.schema.region.access_keys import (
     DeactivateAccessKey,
     RecoverAccessKey,
 )
-from keycluster.cluster.schema.region.backups import SetRecoveryKey, recovery_key_id
+from keycluster.cluster.schema.region.backups import SetRecoveryKey
 from keycluster.cluster.schema.region.clock import ConfirmTime
 from keycluster.cluster.schema.region.custody import (
     CHANGES_MAX,

@@ -24,7 +24,6 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.archive.directory import open_archive
-from keycluster.node.config import ListenerConfig, SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
@@ -36,6 +35,8 @@ from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmLink, HsmMember, connected
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.seals.source import open_seal
+from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.node.hsm.virtual_time import current_environment, unused_address
 from tests.support.waiting import until

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from keycluster.node.config import CertificatePaths
+from keycluster.node.settings.listeners import CertificatePaths
 
 
 def _issue(name, key, issuer, issuer_key, *, days=(-1, 30), is_ca=False) -> x509.Certificate:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.node.addresses import AddressMalformed, join_address, split_address
+from keycluster.node.settings.addresses import AddressMalformed, join_address, split_address
 
 hosts = st.from_regex(
     r"[a-zA-Z0-9][a-zA-Z0-9-]{0,60}(\.[a-zA-Z0-9-]{1,20}){0,3}\.?", fullmatch=True

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.node.config import ConfigError, parse_config, write_config
+from keycluster.node.config import parse_config, write_config
 from keycluster.node.hsm.config import parse_hsm_config
-from keycluster.node.seal_config import sealing_regions
+from keycluster.node.settings.seals import sealing_regions
+from keycluster.node.settings.toml_file import ConfigError
 from tests.support.node.identity.seals import TEXT, key_file_seal
 
 COMMAND = '[[seal]]\nkind = "command"\ncommand = ["cat", "x"]\n'

@@ -13,6 +13,8 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from keycluster.node.settings.toml_file import ConfigError, toml_line
+
 SEALS_MAX: Final = 8
 DESCRIPTOR_MAX: Final = 1_023
 TIMEOUT_SECONDS_DEFAULT: Final = 30
@@ -282,3 +284,16 @@ _CHECKS: Final = {
     SealKind.PKCS11: _check_pkcs11,
     SealKind.KMS: _check_kms,
 }
+
+
+def seal_lines(seal: SealConfig) -> Iterator[str]:
+    for one in seal.each:
+        yield "\n[[seal]]\n" if seal.spares else "\n[seal]\n"
+        yield from (toml_line(name, value) for name, value in settings_of(one))
+
+
+def checked_seal(seal: SealTable | Sequence[SealTable], folder: Path, data: Path) -> SealConfig:
+    try:
+        return parse_seals(seal, folder, data)
+    except SealSettingError as error:
+        raise ConfigError(str(error)) from None
