@@ -6,12 +6,13 @@ Layers, highest first. Each depends only on those below it:
     monitoring                     health checks and metrics
     processes · services           additional request server processes · services that run once per node
     member · request_server        the Raft member · the half that serves requests
-    api · maintenance              both APIs, up to dispatch · scheduled deletions and rotations
-    policy_precheck                stored policies that exceed this release's budget, during an upgrade
-    operations                     a handler for each operation, and the caches that handlers use
+    api · status                   both APIs, up to dispatch · warnings for the operator
+    operations                     a handler for each operation, their caches, and scheduled deletions and rotations
     audit · membership             the audit gate that every response passes · founding, joining and leaving
     consensus                      Raft on a real clock, disk and network, behind one interface
-    system · data_directory        the machine's clocks, files, sockets and kernel · the node's files
+    storage                        the node's files
+    system                         the machine's clocks, files, sockets and kernel
     identity                       the node's secrets and certificates
-    config
+    config                         a KMS node's configuration
+    settings · concurrency         settings that HSM nodes have too · actors and quotas
 """

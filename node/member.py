@@ -38,9 +38,8 @@ from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.voids import load_voids
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
-from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.backup.producer import part_checksums
-from keycluster.node.condition_log import ConditionLog
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.disk_space import DiskSpaceMonitor
 from keycluster.node.consensus.interface import NoSpaceForCopy, StateCopy
@@ -51,24 +50,22 @@ from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetentio
 from keycluster.node.consensus.state_applier import ServerProcesses
 from keycluster.node.consensus.store_checks import StoreChecks
 from keycluster.node.consensus.store_executor import StoreExecutor
-from keycluster.node.data_directory import Stores
-from keycluster.node.maintenance import Maintenance
 from keycluster.node.membership.actor import MembershipActor
 from keycluster.node.membership.address_updater import AddressUpdater
 from keycluster.node.membership.departures import Departures
 from keycluster.node.membership.forgotten import ForgottenMembers
 from keycluster.node.membership.key_registrar import KeyRegistrar
 from keycluster.node.membership.peer_directory import PeerDirectory
+from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.node.membership.version_raiser import VersionRaiser
-from keycluster.node.release import THIS_RELEASE, Release
+from keycluster.node.operations.maintenance import Maintenance
 from keycluster.node.rotation.certificates import CertificateKeeper
 from keycluster.node.rotation.domain_keys import DomainKeyKeeper
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.rotator import Rotator
 from keycluster.node.seals.sealing import SealedFile
-from keycluster.node.store_upkeep import StoreUpkeep
-from keycluster.node.system.hardening import Hardening
-from keycluster.node.warnings import (
+from keycluster.node.status.condition_log import ConditionLog
+from keycluster.node.status.warnings import (
     clock_warning,
     correction_warning,
     deletions_held_warning,
@@ -79,6 +76,9 @@ from keycluster.node.warnings import (
     time_ahead_warning,
     void_warning,
 )
+from keycluster.node.storage.data_directory import Stores
+from keycluster.node.storage.store_upkeep import StoreUpkeep
+from keycluster.node.system.hardening import Hardening
 
 NONCE_BYTES = 16  # Size of the nonce in a lease request.
 HAND_OVER_S_MAX = 2.0  # Time that a stopping leader waits for another node to take over.

@@ -19,7 +19,6 @@ from keycluster.cluster.environment import AddressReport, Environment, TlsIdenti
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.api.aws import AwsServer
 from keycluster.node.api.dispatch import SETTLES_SECONDS, Dispatch
 from keycluster.node.api.limits import port_limits, server_limits
@@ -31,6 +30,8 @@ from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import Spool
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit.use_reports import KeyUseReporter
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
@@ -40,7 +41,6 @@ from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, N
 from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import sealing_regions
-from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 
 AUDIT_FOLDER = "audit"

@@ -23,30 +23,30 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import NodeCondition, NodeWarning, RequestServerStatus
 from keycluster.cluster.witness import RolledBack
-from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.archive.archiver import Archiver
 from keycluster.node.archive.rollback import RollbackGuard
 from keycluster.node.archive.segment_writer import LogSource
 from keycluster.node.audit.seal_changes import record_seal_change
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure, Supervisor
+from keycluster.node.concurrency.shared_counters import ALONE
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
-from keycluster.node.data_directory import ARCHIVE_NAME, Stores
 from keycluster.node.member import Member
+from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.node.membership.shared_settings import SettingsRecorder
 from keycluster.node.monitoring.kms_listener import MonitoringListener
 from keycluster.node.monitoring.snapshot import MetricsSnapshot
 from keycluster.node.processes.pool import ServerPool
 from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.supervised import ServerState
-from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.request_server import FIRST_SERVER, INCARNATION_BYTES, RequestServer, ServerConfig
 from keycluster.node.seals.monitor import SealHealth, SealMonitor
 from keycluster.node.seals.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.seals.server import SealServer
-from keycluster.node.self_test import Inspector, SelfTest
 from keycluster.node.services import NodeServices
 from keycluster.node.settings.seals import sealing_regions
-from keycluster.node.shared_counters import ALONE
+from keycluster.node.startup.self_test import Inspector, SelfTest
+from keycluster.node.storage.data_directory import ARCHIVE_NAME, Stores
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.suspension import WatchedClock

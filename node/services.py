@@ -16,7 +16,6 @@ from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, NodeCondition, NodeListeners, RequestServerStatus
 from keycluster.cluster.wire.errors import KMSInternalException
-from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.archive.status import ArchiverCondition
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.delivery_reports import DeliveryReporter
@@ -31,10 +30,10 @@ from keycluster.node.audit.stores import object_store, place_of
 from keycluster.node.audit.write_auditor import WriteAuditor
 from keycluster.node.backup.exposure import ExposureTracker
 from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.peer_link import lease_timing
-from keycluster.node.data_directory import BACKUP_NAME
 from keycluster.node.issuers.fetcher import IssuerKeyFetcher
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
@@ -47,10 +46,11 @@ from keycluster.node.multi_region.monitor import ProblemMonitor
 from keycluster.node.multi_region.replicator import KeyReplicator
 from keycluster.node.operations.framework.operator_context import AuditStatus, OperatorCall, OperatorContext
 from keycluster.node.operations.registry import OPERATOR_HANDLERS
-from keycluster.node.policy_precheck import PolicyPrecheck
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
 from keycluster.node.seals.monitor import SealHealth
 from keycluster.node.seals.sealing import NodeSecrets
+from keycluster.node.status.policy_precheck import PolicyPrecheck
+from keycluster.node.storage.data_directory import BACKUP_NAME
 
 DELIVER_S_MAX: Final = 4.0
 INCIDENT_S_MAX: Final = 3.0

@@ -37,7 +37,7 @@ def _serve(log_level: str, log_format: str, inheritance: str) -> int:
     from keycluster.cli.common.server_process import SWITCH_S, set_up_logging, spare_collector
     from keycluster.cluster.store.errors import StoreError
     from keycluster.cluster.wire.struct_types import learn_struct_types
-    from keycluster.node.actors import describe
+    from keycluster.node.concurrency.actors import describe
     from keycluster.node.processes.run import serve_for
     from keycluster.node.system.environment import real_environment
 

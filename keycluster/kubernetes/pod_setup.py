@@ -38,15 +38,15 @@ from keycluster.kubernetes.api_client import ApiError, KubernetesApi, Record
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
 from keycluster.node.config import NodeConfig, parse_config
-from keycluster.node.data_directory import DirectoryTaken, holds_node
-from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership.bootstrap import found_region
+from keycluster.node.membership.endpoint_node import EndpointNode
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.seals.sealing import SealError
 from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.storage.data_directory import DirectoryTaken, holds_node
 
 RETRY_S_MIN: Final = 0.5
 RETRY_S_MAX: Final = 10.0

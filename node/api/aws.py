@@ -55,10 +55,10 @@ from keycluster.node.api.unsigned import anonymous_caller, on_record
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.concurrency.quota import THROTTLED_TEXT, AccountQuota
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.framework.node_context import NodeContext
-from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
-from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 
 INVOCATION_HEADER: Final = b"amz-sdk-invocation-id"

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
-from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
-from keycluster.node.shared_counters import ALONE, SharedCounters
+from keycluster.node.concurrency.quota import THROTTLED_TEXT, AccountQuota
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 
 
 class BufferBudget:

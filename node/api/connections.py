@@ -11,8 +11,8 @@ import trio
 from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
-from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
-from keycluster.node.shared_counters import ALONE, SharedCounters
+from keycluster.node.concurrency.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 
 TIMEOUT_SLACK_SECONDS: Final = 0.25
 """A timeout can fire this much late, so that a busy connection needn't move its timer for each request."""

@@ -72,6 +72,7 @@ from keycluster.node.audit.gate import STATUS
 from keycluster.node.audit.record import GET_RESOURCES
 from keycluster.node.audit.resources import find_resources, names_other_account
 from keycluster.node.audit.spool_capacity import SpoolCapacity
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 from keycluster.node.consensus.interface import NoLeader, NotSettledYet
 from keycluster.node.identity.session_token import TEMPORARY_PREFIX
 from keycluster.node.issuers.refresh import IssuerKeyRefresh
@@ -89,7 +90,6 @@ from keycluster.node.operations.handlers.iam.credentials import with_secret
 from keycluster.node.operations.handlers.iam.sessions import caller_of
 from keycluster.node.operations.handlers.multi_region.replicas import CROSS_REGION_WRITES, wait_for_other_region
 from keycluster.node.operations.registry import HANDLERS, request_type
-from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 
 T = TypeVar("T")

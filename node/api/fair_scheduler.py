@@ -78,7 +78,7 @@ class FairScheduler:
     async def run(self, account: str, work: Callable[[], T]) -> T:
         """Runs `work` and returns its result. Queues it if other work is waiting or this turn's time is used up.
 
-        An account's quotas on connections and requests in flight bound its queue (`node/quota.py`). A cancelled task
+        An account's quotas on connections and requests in flight bound its queue (`quota.py`). A cancelled task
         leaves the queue.
         """
         if account in self._debts and self.is_delayed(account):

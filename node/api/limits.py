@@ -21,7 +21,7 @@ class ServerLimits:
     """The limits of one server. Some apply to only one of the two APIs.
 
     One account may use a quarter of the connections, of the requests in flight and of the buffered bytes
-    (`node/quota.py`).
+    (`node/concurrency/quota.py`).
     """
 
     connections_max: int = 4_096

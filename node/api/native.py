@@ -73,12 +73,12 @@ from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import STATUS, Gate, Released
 from keycluster.node.audit.record import JOIN, LOG_IN, PREVIEW_JOIN, RequestOrigin
 from keycluster.node.audit.spool import RecordNotDurable
+from keycluster.node.concurrency.quota import THROTTLED_TEXT, AccountQuota
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 from keycluster.node.links.server import LinkServer
 from keycluster.node.membership.join_messages import read_preview_request
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.framework.node_context import NodeContext
-from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
-from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 
 CONNECTION = 0

@@ -19,9 +19,9 @@ import trio
 
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.wire.errors import ThrottlingException
+from keycluster.node.concurrency.quota import THROTTLED_TEXT
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 from keycluster.node.operations.framework.slow import Cost, NotComputedYet
-from keycluster.node.quota import THROTTLED_TEXT
-from keycluster.node.shared_counters import ALONE, SharedCounters
 
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16

@@ -22,7 +22,6 @@ from keycluster.cluster.schema.region.clock import applied_time, load_clock
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import ChainFault, Destination
 from keycluster.node.archive.directory import open_archive
@@ -32,6 +31,7 @@ from keycluster.node.archive.status import ArchiverCondition, has_settings
 from keycluster.node.archive.upkeep import ChainChecker, prune
 from keycluster.node.backup.own_keys import find_key
 from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.table_watcher import TableWatcher

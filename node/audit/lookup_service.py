@@ -29,7 +29,6 @@ from keycluster.cluster.wire.errors import (
     error_of,
 )
 from keycluster.cluster.wire.trail import ReportStatus
-from keycluster.node.actors import PendingReply
 from keycluster.node.audit.lookup_messages import (
     HELPER,
     VERIFICATION,
@@ -46,6 +45,7 @@ from keycluster.node.audit.lookup_messages import (
     Verify,
 )
 from keycluster.node.audit.stores import OBJECTS_FOLDER
+from keycluster.node.concurrency.actors import PendingReply
 from keycluster.node.config import NodeConfig
 
 T = TypeVar("T")

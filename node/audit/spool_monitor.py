@@ -7,8 +7,8 @@ import trio
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.actors import next_look
 from keycluster.node.audit.spool_capacity import SpoolCapacity
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S: Final = 1.0

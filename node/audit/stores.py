@@ -4,10 +4,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStore
-from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
 from keycluster.node.audit.directory_store import DirectoryStore
 from keycluster.node.audit.retention import Retention, SigningKey
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 
 OBJECTS_FOLDER = "objects"

@@ -19,9 +19,9 @@ from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.store.state import StateStore, read_unverified
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.backup.state_files import snapshot_as_backup
-from keycluster.node.data_directory import BACKUP_NAME, STATE_FOLDER, lock_data
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 from keycluster.node.identity.recovery_wraps import open_authentication_key, open_generations
+from keycluster.node.storage.data_directory import BACKUP_NAME, STATE_FOLDER, lock_data
 
 
 def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:

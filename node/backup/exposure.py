@@ -19,7 +19,7 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex
 from keycluster.cluster.wire.admin import BackupExposure
-from keycluster.node.pacing import pause_scan, scan_page
+from keycluster.node.concurrency.pacing import pause_scan, scan_page
 
 PAGE_KEYS: Final = 64
 PAUSE_S: Final = 0.025

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
-from keycluster.node.actors import Mailbox
+from keycluster.node.concurrency.actors import Mailbox
 
 Item = TypeVar("Item")
 

@@ -16,7 +16,7 @@ from keycluster.cluster import features
 from keycluster.cluster.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.consensus.store_executor import StoreExecutor
 
 FLOOR_BYTES: Final = 512 << 20

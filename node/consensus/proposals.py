@@ -41,7 +41,8 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     ValidationException,
 )
-from keycluster.node.actors import Mailbox, PendingReply
+from keycluster.node.concurrency.actors import Mailbox, PendingReply
+from keycluster.node.concurrency.quota import THROTTLED_TEXT, AccountQuota
 from keycluster.node.consensus.command_cost import cost_of
 from keycluster.node.consensus.commit_delay import CommitDelay
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
@@ -49,13 +50,12 @@ from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceF
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.consensus.void_backoff import VoidBackoff, VoidSuspects
 from keycluster.node.consensus.write_queues import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
-from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 
 _FOR_FORMER = Mark("a reply to a forwarded command comes for the node's former process", within=("region",))
 
 _NO_ROOM = Mark("a leader refuses growth because disks are nearly full", within=("region",))
 
-# Callers are throttled beyond these limits. One account may use only a share of each (`node/quota.py`).
+# Callers are throttled beyond these limits. One account may use only a share of each (`node/concurrency/quota.py`).
 WAITING_MAX = 4096  # Commands in flight from this node's callers; on the leader, also those from all nodes in its log.
 WAITING_BYTES_MAX = 64 * 1024 * 1024  # Total size of the commands in flight from this node's callers.
 FORWARD_AGAIN_S = 5.0  # Timeout for a reply that a full outbox dropped. A broken stream is noticed immediately.

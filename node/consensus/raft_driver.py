@@ -44,13 +44,13 @@ from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId
-from keycluster.node.actors import Mailbox
+from keycluster.node.concurrency.actors import Mailbox
 from keycluster.node.consensus.idle_ticker import IdleTicker
 from keycluster.node.consensus.scrubber import Scrubber
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
 from keycluster.node.consensus.state_applier import ServerProcesses, StateApplier, Touched
 from keycluster.node.consensus.store_executor import StoreExecutor
-from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, Stores
+from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER, Stores
 
 TICK_S_MAX = 0.35  # Upper bound on the tick interval, in case the replica ever requests its next tick too late.
 TICK_S_MIN = 0.0005  # Keeps ticks from using up the CPU. A late tick affects latency but never safety.

@@ -16,9 +16,9 @@ from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
 from keycluster.cluster.replica import Replica, ReplicaReady
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
-from keycluster.node.actors import Mailbox
+from keycluster.node.concurrency.actors import Mailbox
 from keycluster.node.consensus.store_executor import StoreExecutor
-from keycluster.node.data_directory import Stores
+from keycluster.node.storage.data_directory import Stores
 
 LOOK_AGAIN_S: Final = 600
 """Minimum interval between verifications of the whole state, and between warnings of a full disk. Without it, a faulty

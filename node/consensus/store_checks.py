@@ -1,4 +1,4 @@
-"""Decides when a member verifies and rewrites its log and its state (`store_upkeep.py`).
+"""Decides when a member verifies and rewrites its log and its state (`storage/store_upkeep.py`).
 
 Besides daily, it verifies them when its digest is in dispute (`cluster/divergence.py`, D2), and after a request has met
 a bug, because a lost row looks like one. Stopping at a bug would let one request stop every node that its client fails
@@ -15,8 +15,8 @@ import trio
 from keycluster.cluster.schema.region.rotation import load_rotation
 from keycluster.cluster.store.database import Database
 from keycluster.node.consensus.raft_driver import RaftDriver
-from keycluster.node.data_directory import Stores
-from keycluster.node.store_upkeep import StoreUpkeep
+from keycluster.node.storage.data_directory import Stores
+from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 POLL_S: Final = 5.0
 PAUSE_S: Final = 60.0

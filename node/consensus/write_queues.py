@@ -38,7 +38,7 @@ TOKENS: Final = "identity tokens"
 
 
 def share_of(caller: Caller) -> str:
-    """Returns the holder of the quota that a caller's commands count against (`node/quota.py`).
+    """Returns the holder of the quota that a caller's commands count against (`node/concurrency/quota.py`).
 
     A caller with an identity token belongs to no account: `Caller.account` is only the account whose role it wants to
     assume. All such callers share one quota, as they do in the AWS API (`node/api/unsigned.py`).

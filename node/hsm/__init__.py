@@ -12,5 +12,6 @@ The layers, highest first (`pyproject.toml` has the contracts):
     state/                      a member's stored state and its replication
     tenant, ca_chain, facts, config
                                 the tenant's CAs, signed records and the node's settings
+    link_client                 the client of a member's link port, which KMS nodes use too
     token/                      the devices that hold keys
 """

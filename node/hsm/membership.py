@@ -63,7 +63,7 @@ from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT, undecided_updates
 from keycluster.node.hsm.token.interface import Token
-from keycluster.node.store_upkeep import StoreUpkeep
+from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
 FACT_OVERHEAD_BYTES: Final = 512

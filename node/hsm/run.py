@@ -19,7 +19,7 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
-from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.hsm.applications.commands import ApplicationCommands
 from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
@@ -54,7 +54,7 @@ from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.store_upkeep import StoreUpkeep
+from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""

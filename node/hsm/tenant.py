@@ -29,7 +29,7 @@ from keycluster.cluster.wire.hsm_facts import OFFICER, Fact
 from keycluster.cluster.wire.hsm_rotation import Rotation
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.facts import RecordSigner, content_of
-from keycluster.node.hsm_link import HsmMember
+from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.identity.pki import (
     Authority,
     AuthorityName,

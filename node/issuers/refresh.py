@@ -14,9 +14,9 @@ from keycluster.cluster.schema.iam.issuers import RequestIssuerKeys, load_fetch
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError, ThrottlingException
+from keycluster.node.concurrency.quota import THROTTLED_TEXT
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.issuers.fetcher import PAUSE_S
-from keycluster.node.quota import THROTTLED_TEXT
 
 WAIT_S_MAX: Final = PAUSE_S + 2.0
 WAITING_MAX: Final = 64

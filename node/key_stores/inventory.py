@@ -20,12 +20,12 @@ from keycluster.cluster.wire.admin import KeyStoreProtection
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import LISTED_MAX, HsmMessage, HsmRefusal, HsmRequest, Keys, ListKeys
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
+from keycluster.node.concurrency.pacing import pause_scan, scan_page
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.key_stores.connected_stores import all_stores
 from keycluster.node.key_stores.deletions import NO_REQUEST
 from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import HsmStatistics, KeyStoreSessions, NoHsmReady, NoHsmResponse
-from keycluster.node.pacing import pause_scan, scan_page
 
 POLL_EVERY_S: Final = 5.0
 COMPARE_EVERY_S: Final = 600.0

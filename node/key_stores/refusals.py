@@ -16,7 +16,7 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
-from keycluster.node.quota import THROTTLED_TEXT
+from keycluster.node.concurrency.quota import THROTTLED_TEXT
 
 UNREACHABLE_TEXT: Final = "KMS cannot communicate with your CloudHSM cluster"
 

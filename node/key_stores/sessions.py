@@ -21,11 +21,11 @@ from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.hsm_clusters import HsmHealth, HsmObjectCount
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
+from keycluster.node.concurrency.quota import THROTTLED_TEXT
 from keycluster.node.consensus.interface import ServerConsensus
-from keycluster.node.hsm_link import LinkLost
+from keycluster.node.hsm.link_client import LinkLost
 from keycluster.node.key_stores.connected_stores import accesses, all_stores
 from keycluster.node.key_stores.member_link import HOPEFUL, HsmAccess, LinkState, MemberLink
-from keycluster.node.quota import THROTTLED_TEXT
 
 ASKED_MAX: Final = 4_096
 """Maximum HSM requests in flight per store on this node. One account may have 1,024 in flight on each API."""

@@ -25,7 +25,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, UpdateMemberAddresses, load_member
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.table_watcher import TableWatcher

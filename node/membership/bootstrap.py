@@ -28,7 +28,6 @@ from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, LogIndex, Term, WallTime
 from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.node.config import NodeConfig, node_hosts
-from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key, seal_access_key
 from keycluster.node.identity.certificates import seal_authority
 from keycluster.node.identity.pki import (
@@ -44,6 +43,7 @@ from keycluster.node.identity.recovery_wraps import seal_recovery_key
 from keycluster.node.seals.sealing import NodeSecrets, write_secrets
 from keycluster.node.seals.source import new_seal
 from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 
 FIRST_TERM = Term(1)
 

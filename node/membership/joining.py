@@ -41,7 +41,6 @@ from keycluster.cluster.wire.frames import (
 )
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import lease_timing
-from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.pki import (
     CertificateRefused,
     check_issued,
@@ -76,6 +75,7 @@ from keycluster.node.seals.sealing import (
     write_secrets,
 )
 from keycluster.node.seals.source import new_seal
+from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER, new_data_folder
 
 ANSWER_SECONDS_MAX = 60.0
 """Timeout per address. The region may have to elect a leader before it can respond."""

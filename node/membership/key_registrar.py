@@ -15,7 +15,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberState, RegisterHybridKey, load_member
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import NodeId
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.store_executor import StoreExecutor

@@ -46,9 +46,9 @@ from keycluster.node.consensus.peer_call import call_peer
 from keycluster.node.consensus.peer_link import Hello, Rejection, lease_timing
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
-from keycluster.node.data_directory import Stores, finish_recovery
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.seals.sealing import NodeSecrets, SealedFile
+from keycluster.node.storage.data_directory import Stores, finish_recovery
 
 
 class RecoveryRefused(Exception):

@@ -37,7 +37,6 @@ from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.backup.state_files import install_backup
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, seal_access_key
 from keycluster.node.identity.certificates import open_authority
 from keycluster.node.identity.pki import AuthorityName
@@ -46,6 +45,7 @@ from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import Seal, write_secrets
 from keycluster.node.seals.source import new_seal
 from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.storage.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLDER, new_data_folder
 
 SCANNED: Final = 1_000
 

@@ -18,7 +18,7 @@ from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.public_address import PublicAddressRecord, load_public_address
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.settings import RecordSettings, SettingsRecord, load_settings
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.config import NodeConfig, write_config
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out

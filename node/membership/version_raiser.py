@@ -19,7 +19,7 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import FIXES, Versions
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.membership.actor import Pump
 
 LOOK_EVERY_S = 1.0

@@ -10,7 +10,7 @@ from prometheus_client.core import Metric as Family
 
 from keycluster.cluster.environment import Environment, ProcessUsage
 from keycluster.cluster.types import SECOND
-from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.durability import AZS_MIN

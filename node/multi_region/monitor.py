@@ -15,8 +15,8 @@ import trio
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.multi_region.records import ROW_PREFIX
 from keycluster.cluster.schema.records import StateReader, Table, load
+from keycluster.node.concurrency.pacing import pause_scan, scan_page
 from keycluster.node.multi_region.problems import Cause, Problem, problems_of
-from keycluster.node.pacing import pause_scan, scan_page
 
 PAGE_KEYS: Final = 32
 PAUSE_S: Final = 0.02

@@ -30,14 +30,14 @@ from keycluster.cluster.wire.errors import (
     KMSInternalException,
     ValidationException,
 )
-from keycluster.node.backing_keys import key_token
+from keycluster.node.concurrency.pacing import paced_response
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.consensus.proposing import PROPOSAL_S
+from keycluster.node.identity.backing_keys import key_token
 from keycluster.node.links.keys import OpenLink
 from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.comparison import differences
 from keycluster.node.multi_region.messages import Compare, Exchange, KeyMessage, ListKeys
-from keycluster.node.pacing import paced_response
 
 WRITES_A_SECOND: Final = 500
 """The rate limit on the commands that one linked region causes, for each process and direction."""

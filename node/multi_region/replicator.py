@@ -34,6 +34,7 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import DependencyTimeoutException, KmsError, ValidationException, error_of
+from keycluster.node.concurrency.pacing import pause_scan, scan_page
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out, is_final
 from keycluster.node.consensus.table_watcher import TableWatcher
@@ -43,7 +44,6 @@ from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.comparison import page_after
 from keycluster.node.multi_region.messages import KEYS_MAX, Differences, Exchange, KeyList, KeyMessage, ListKeys
 from keycluster.node.multi_region.receiver import KeyReceiver
-from keycluster.node.pacing import pause_scan, scan_page
 
 IDLE_S: Final = 60.0
 RETRY_S: Final = 2.0

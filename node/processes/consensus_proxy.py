@@ -12,11 +12,11 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.store.shared_view import SharedView
 from keycluster.cluster.types import ClusterTime, Instant, LogIndex, RunningTime
 from keycluster.node.consensus.interface import StateCache
-from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.identity.domain_keys import follow_state
 from keycluster.node.processes.messages import Begin, Follow, Propose, Settle
 from keycluster.node.processes.rpc_client import MemberRpcClient
 from keycluster.node.processes.shared_memory import ASKED_AT, LAST_EXPIRY, SERVE_UNTIL, SETTLED, TIME_OFFSET
+from keycluster.node.storage.data_directory import STATE_FOLDER
 
 _decode_outcome: Final = msgspec.msgpack.Decoder(Outcome).decode
 

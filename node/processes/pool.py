@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from keycluster.cluster.environment import Children, Entropy, TlsIdentity
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex
 from keycluster.cluster.wire.admin import RequestServerStatus
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.processes.messages import CutSpool, DrainConnections, Finish, ReportUses
 from keycluster.node.processes.rpc_server import RpcTargets

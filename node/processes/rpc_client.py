@@ -8,7 +8,8 @@ import msgspec
 from keycluster.cluster.schema.commands import Receipt
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import ThrottlingException, error_of
-from keycluster.node.actors import PendingReply
+from keycluster.node.concurrency.actors import PendingReply
+from keycluster.node.concurrency.quota import THROTTLED_TEXT
 from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import response_type
@@ -24,7 +25,6 @@ from keycluster.node.processes.messages import (
     ToMember,
     ToServer,
 )
-from keycluster.node.quota import THROTTLED_TEXT
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
 """Callers are throttled while more than this is queued for the member process, which accepts no more than this in

@@ -12,7 +12,7 @@ import trio
 from keycluster.cluster.environment import Environment, Parent
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreDamaged, StoreError
-from keycluster.node.actors import Supervisor, next_look
+from keycluster.node.concurrency.actors import Supervisor, next_look
 from keycluster.node.processes.consensus_proxy import ConsensusProxy
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (

@@ -11,7 +11,7 @@ and any request served on the strength of it.
 
 from typing import Final
 
-from keycluster.node.shared_counters import ROW_COUNTERS, SharedCounters
+from keycluster.node.concurrency.shared_counters import ROW_COUNTERS, SharedCounters
 
 # Indexes of the words in a server's part. The member writes the first four.
 SERVE_UNTIL: Final = 0

@@ -20,9 +20,8 @@ from keycluster.cluster.marks import Mark
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.state import FILE_NAME
 from keycluster.cluster.types import SECOND, LogIndex
-from keycluster.node.actors import HEALTHY_AFTER_S
+from keycluster.node.concurrency.actors import HEALTHY_AFTER_S
 from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (
     Asked,
@@ -46,6 +45,7 @@ from keycluster.node.processes.rpc_server import MemberRpcServer, RpcTargets
 from keycluster.node.processes.shared_memory import ALIVE_AT, SERVE_UNTIL, SharedMemory
 from keycluster.node.request_server import INCARNATION_BYTES, ServerConfig
 from keycluster.node.seals.sealing import NodeSecrets
+from keycluster.node.storage.data_directory import STATE_FOLDER
 from keycluster.node.system.suspension import VOID, WatchedClock
 
 LOOKS_TO_START: Final = 120

@@ -19,10 +19,10 @@ from keycluster.node.consensus.raft_driver import newest_stamp
 from keycluster.node.consensus.state_applier import StateApplier
 from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.consensus.table_watcher import TableWatcher
-from keycluster.node.data_directory import Stores
 from keycluster.node.identity.certificates import certified_for, replacements_missed
 from keycluster.node.identity.pki import AuthorityName, fingerprint
 from keycluster.node.seals.sealing import NodeSecrets, SealedFile
+from keycluster.node.storage.data_directory import Stores
 
 LOOK_EVERY_S: Final = 3600.0
 TRY_AGAIN_S: Final = 1.0

@@ -27,10 +27,10 @@ from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
 from keycluster.node.consensus.state_applier import StateApplier
 from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.consensus.table_watcher import TableWatcher
-from keycluster.node.data_directory import Stores
 from keycluster.node.identity.domain_keys import follow_state, lacking
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.seals.sealing import SealedFile
+from keycluster.node.storage.data_directory import Stores
 
 TRY_AGAIN_S: Final = 0.5
 LOOK_EVERY_S: Final = 60.0

@@ -20,7 +20,7 @@ import trio
 
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.wire.admin import SealStatus
-from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.seals import control
 from keycluster.node.seals.control import Prepare, Request, Response, Retest
 from keycluster.node.seals.monitor import SealHealth, SealMonitor

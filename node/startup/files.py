@@ -10,10 +10,10 @@ from keycluster.cluster.environment import Disk, FolderInUse
 from keycluster.cluster.store import log, state
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.store_executor import LOW_BYTES
-from keycluster.node.data_directory import LOCK_NAME, LOG_FOLDER, STATE_FOLDER, holds_node, is_unfinished
 from keycluster.node.seals.source import OTHERS_MODE
 from keycluster.node.startup.findings import Finding, NextStart, warning
 from keycluster.node.startup.paths import can_be_made, user_name
+from keycluster.node.storage.data_directory import LOCK_NAME, LOG_FOLDER, STATE_FOLDER, holds_node, is_unfinished
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.environment import RealClock, RealDisk
 

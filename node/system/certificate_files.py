@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from keycluster.cluster.environment import Clock, TlsIdentity
 from keycluster.cluster.types import SECOND
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.settings.listeners import CertificatePaths
 from keycluster.node.system.tls_contexts import check_identity
 

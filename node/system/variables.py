@@ -11,7 +11,7 @@ import trio
 
 from keycluster.cluster.environment import BUCKET_VARIABLES, bucket_variables
 from keycluster.cluster.text import read_text
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 
 FILE_NAME: Final = "environment"
 """The file's name beside a node's configuration."""

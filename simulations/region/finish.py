@@ -24,8 +24,8 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.archive.archiver import GAP_S
 from keycluster.node.audit.drain import DELIVER_S_MAX
 from keycluster.node.membership.joining import JoinFailed
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.node.membership.steps import next_membership
-from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.checkers.key_model import NOT_FOUND
 from keycluster.simulations.region.faults.nemesis import Nemesis, names
 from keycluster.simulations.region.faults.node_faults import stop_and_start

@@ -29,18 +29,18 @@ from keycluster.cluster.store.log import FILE_NAME as LOG_NAME
 from keycluster.cluster.store.state import FILE_NAME as STATE_NAME
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.witness import RolledBack
-from keycluster.node.actors import describe
+from keycluster.node.concurrency.actors import describe
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
 from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.member import Member
-from keycluster.node.release import THIS_RELEASE
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.node.request_server import RequestServer
 from keycluster.node.run import Node
 from keycluster.node.seals.sealing import SEALED_NAME, NodeSecrets, SealError, open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.storage.data_directory import lock_data, open_stores
 from keycluster.node.system.hardening import Hardening
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.children import Machine, SimChild, SimChildren

@@ -35,9 +35,9 @@ from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import JoinToken, parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import request_type
-from keycluster.node.release import THIS_RELEASE
 from keycluster.node.settings.addresses import split_address
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind

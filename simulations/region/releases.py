@@ -25,7 +25,7 @@ from keycluster.cluster.schema.region.members import AdmitMember
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.versions import FIRST, KNOWN, Versions
 from keycluster.node.consensus.proposals import Proposals
-from keycluster.node.release import THIS_RELEASE, Release
+from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.simulations.runs import SpecMalformed
 
 PACKAGE = "keycluster"

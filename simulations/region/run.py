@@ -27,7 +27,7 @@ from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
-from keycluster.node.release import THIS_RELEASE
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History, OutcomeKind
 from keycluster.simulations.faults import DiskEffect, Fault, FaultKind, draw_schedule

@@ -23,8 +23,8 @@ from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, list_files, read_each
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.node.request_server import AUDIT_FOLDER
+from keycluster.node.storage.data_directory import STATE_FOLDER
 
 _CHANGES: Final = "SELECT record FROM rows WHERE tab = ?"
 

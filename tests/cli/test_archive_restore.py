@@ -16,7 +16,7 @@ from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.node.archive.names import parse_segment
 from keycluster.node.config import ArchiveConfig, load_config, write_config
-from keycluster.node.data_directory import open_stores
+from keycluster.node.storage.data_directory import open_stores
 from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import EAST, operator_of, running_region
 from tests.support.node.region_on_disk import node_config, secrets_on_disk

@@ -14,9 +14,9 @@ from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.node.backup.format import begin_backup
-from keycluster.node.data_directory import open_stores
 from keycluster.node.identity.recovery_key import RecoveryKey
 from keycluster.node.identity.recovery_wraps import open_authentication_key
+from keycluster.node.storage.data_directory import open_stores
 from keycluster.node.system.environment import real_environment
 from tests.support.node.region_on_disk import node_config, secrets_on_disk
 

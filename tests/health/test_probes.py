@@ -6,7 +6,7 @@ import pytest
 
 from keycluster.cli.region.address_probe import _failure
 from keycluster.node.config import load_config
-from keycluster.node.self_test import Inspector
+from keycluster.node.startup.self_test import Inspector
 from keycluster.node.system.variables import NodeVariables
 
 CONFIG = """

@@ -11,8 +11,8 @@ from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, load_clock
 from keycluster.cluster.types import KeyId, WallTime
-from keycluster.node import maintenance
 from keycluster.node.audit import write_auditor
+from keycluster.node.operations import maintenance
 from keycluster.node.system.environment import RealClock, real_environment
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
 

@@ -12,14 +12,14 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import FIRST, FIXES, KNOWN, Versions
-from keycluster.node.actors import describe
+from keycluster.node.concurrency.actors import describe
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import LogRetention
-from keycluster.node.data_directory import open_stores
 from keycluster.node.membership import joining, version_raiser
 from keycluster.node.membership.joining import JoinFailed
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.storage.data_directory import open_stores
 from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
 

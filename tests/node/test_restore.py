@@ -13,10 +13,10 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_directory import DirectoryTaken
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
+from keycluster.node.storage.data_directory import DirectoryTaken
 from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
 

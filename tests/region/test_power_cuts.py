@@ -23,10 +23,10 @@ from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import KeyId, LogIndex, NodeId
 from keycluster.node.config import NodeConfig, load_config
 from keycluster.node.consensus.raft_driver import newest_stamp
-from keycluster.node.data_directory import Stores, holds_node
 from keycluster.node.membership.join_token import format_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.recovery import look_at_survivor
+from keycluster.node.storage.data_directory import Stores, holds_node
 from keycluster.node.system.environment import real_environment
 from tests.support.node.region_on_disk import ACCOUNT, RegionOnDisk
 from tests.support.ports import free_port

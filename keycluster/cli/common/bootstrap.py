@@ -24,8 +24,6 @@ from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import FIRST
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, holds_node
-from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,
@@ -35,10 +33,12 @@ from keycluster.node.identity.access_keys import (
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import NewRecoveryKey
 from keycluster.node.membership.bootstrap import FoundedRegion, found_region
+from keycluster.node.membership.endpoint_node import EndpointNode
 from keycluster.node.membership.restoring import RestoreFailed
 from keycluster.node.seals.sealing import SealError, open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.storage.data_directory import MARK_NAME, DirectoryTaken, holds_node
 
 EXPECTED: Final = (
     DirectoryTaken,

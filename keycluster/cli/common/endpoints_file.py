@@ -7,7 +7,7 @@ from typing import Any
 
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file
-from keycluster.node.endpoint_node import EndpointNode
+from keycluster.node.membership.endpoint_node import EndpointNode
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,11 +27,10 @@ from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.cluster.witness import RolledBack
-from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
+from keycluster.node.concurrency.actors import describe
 from keycluster.node.config import NodeConfig, load_config
 from keycluster.node.consensus.peers import RejectedByPeer
-from keycluster.node.data_directory import DROPPED_NAME, Stores, holds_node, is_dropped, lock_data, open_stores
 from keycluster.node.membership.forgotten import FAREWELL_START
 from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
@@ -42,6 +41,7 @@ from keycluster.node.settings.seals import SealKind
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.variables import check_variables
+from keycluster.node.storage.data_directory import DROPPED_NAME, Stores, holds_node, is_dropped, lock_data, open_stores
 from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.environment import MountedDisk, RealDisk, real_environment
 from keycluster.node.system.hardening import Hardening

@@ -12,7 +12,6 @@ from keycluster.cli.common.output import reason
 from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.environment import Disk
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_directory import is_unfinished
 from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.seals.devices import is_pin_rejected, refuse_own_region
 from keycluster.node.seals.programs import COMMAND_VARIABLES, program_environment
@@ -34,6 +33,7 @@ from keycluster.node.startup.checks import check_startup
 from keycluster.node.startup.files import check_data
 from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
 from keycluster.node.startup.paths import can_be_made, user_name
+from keycluster.node.storage.data_directory import is_unfinished
 from keycluster.node.system.environment import RealDisk, RealEntropy
 
 _NEEDS_PASSPHRASE: Final = "whether the passphrase opens the node: `keycluster seal test` asks for it"  # noqa: S105

@@ -69,10 +69,9 @@ from keycluster.node.config import (
     NodeConfig,
     write_config,
 )
-from keycluster.node.data_directory import DirectoryTaken, holds_node, lock_data
-from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership.bootstrap import found_region
+from keycluster.node.membership.endpoint_node import EndpointNode
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.seals.sealing import SealError, open_secrets
@@ -80,6 +79,7 @@ from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.settings.values import parse_objects
+from keycluster.node.storage.data_directory import DirectoryTaken, holds_node, lock_data
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 

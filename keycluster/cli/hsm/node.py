@@ -15,8 +15,8 @@ from keycluster.cluster.environment import Clock, Environment, FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
-from keycluster.node.actors import ActorSpec, OnFailure, describe
 from keycluster.node.archive.directory import open_archive
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure, describe
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.log import NotLogged

@@ -138,10 +138,10 @@ def _join(options: argparse.Namespace, output: Output) -> None:
     import trio
 
     from keycluster.cli.region.join_tokens import read_token
-    from keycluster.node.data_directory import DirectoryTaken
     from keycluster.node.membership.join_token import JoinTokenMalformed, parse_join_token
     from keycluster.node.membership.joining import JoinFailed, join_region
     from keycluster.node.seals.sealing import SealError
+    from keycluster.node.storage.data_directory import DirectoryTaken
 
     config, environment = config_and_environment(options)
     try:

@@ -31,7 +31,6 @@ from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId
 from keycluster.node.consensus.proposing import carry_out
-from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,
@@ -40,6 +39,7 @@ from keycluster.node.identity.access_keys import (
     seal_access_key,
 )
 from keycluster.node.identity.pki import to_pem
+from keycluster.node.membership.endpoint_node import EndpointNode
 from keycluster.node.run import Node
 
 REGION_S_MAX: Final = 60.0

@@ -91,9 +91,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _load(path: Path) -> "tuple[HasSeal, Environment]":
     """Loads the configuration of an existing node or HSM node. Raises CommandFailed or OSError."""
     from keycluster.node.config import config_of
-    from keycluster.node.data_directory import holds_node
     from keycluster.node.hsm.config import hsm_config_of
     from keycluster.node.settings.toml_file import ConfigError, read_toml
+    from keycluster.node.storage.data_directory import holds_node
     from keycluster.node.system.environment import real_environment
 
     try:
@@ -218,11 +218,11 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     hardened()
     from keycluster.cli.common.users import as_editor, become_editor, become_owner
     from keycluster.cluster.environment import FolderInUse
-    from keycluster.node.data_directory import lock_data
     from keycluster.node.seals.change import change_running, change_seal
     from keycluster.node.seals.sealing import SealError, read_sealed
     from keycluster.node.seals.slots import pair_slots, slots_of
     from keycluster.node.seals.source import owner_of
+    from keycluster.node.storage.data_directory import lock_data
 
     with as_editor(options.config):
         config, environment = _load(options.config)

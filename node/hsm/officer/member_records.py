@@ -18,7 +18,7 @@ from keycluster.node.hsm.facts import (
     merge,
     without_key,
 )
-from keycluster.node.hsm_link import HsmLink
+from keycluster.node.hsm.link_client import HsmLink
 
 PAGE_S_MAX: Final = 60.0
 """Timeout for fetching one page of records. Older members send 512 KiB pages, and the connection may be slow."""

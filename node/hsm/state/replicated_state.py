@@ -38,13 +38,13 @@ from keycluster.node.hsm.facts import (
     key_record_name,
     material_name,
 )
+from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.hsm.state.adoption import AdoptionLock, AdoptionSource, adoption
 from keycluster.node.hsm.state.key_material import KeyMaterialStore
 from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
 from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
 from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.token.interface import Token, TokenError
-from keycluster.node.hsm_link import HsmMember
 
 ENCRYPTIONS_MAX: Final = 2**32
 """Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""

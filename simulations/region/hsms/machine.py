@@ -15,7 +15,7 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact
-from keycluster.node.actors import describe
+from keycluster.node.concurrency.actors import describe
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode

@@ -23,9 +23,9 @@ from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.state_machine.policy_review import needs_recheck, policy_findings
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.maintenance import Maintenance
 from keycluster.node.operations.handlers.region.policy_warnings import policy_warnings
-from keycluster.node.policy_precheck import PAUSE_SECONDS, PolicyPrecheck
+from keycluster.node.operations.maintenance import Maintenance
+from keycluster.node.status.policy_precheck import PAUSE_SECONDS, PolicyPrecheck
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT

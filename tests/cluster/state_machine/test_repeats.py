@@ -19,7 +19,7 @@ from keycluster.cluster.state_machine.requests import AGE_NS_MAX, AGED_TEXT, REM
 from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
-from keycluster.node.maintenance import LOOK_EVERY_S
+from keycluster.node.operations.maintenance import LOOK_EVERY_S
 from tests.support.key_machine import KeyMachine
 
 ID = b"i" * 16

@@ -19,7 +19,7 @@ from keycluster.node.archive.plan import Until
 from keycluster.node.archive.rehearsal import rehearse
 from keycluster.node.backup import format as backup_format
 from keycluster.node.backup import producer
-from keycluster.node.release import THIS_RELEASE, Release
+from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
 from keycluster.simulations.region.majority_lost import go_on
 from tests.support.node.archive_scene import ALONE, SHORT_LOG, assert_no_gap, expect_error, play, shorten_logs, soon

@@ -12,7 +12,7 @@ from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.versions import KNOWN, Versions
-from keycluster.node.release import THIS_RELEASE
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.region import RegionShape
 from tests.support.node.archive_scene import assert_refused, play, soon

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from keycluster.node.actors import Mailbox
+from keycluster.node.concurrency.actors import Mailbox
 from keycluster.node.consensus.commit_delay import CONCURRENT_MIN, DELAY_S_MAX, DELAY_S_PER_COMMAND, CommitDelay
 
 

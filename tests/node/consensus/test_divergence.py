@@ -9,7 +9,7 @@ from keycluster.cluster.divergence import MAJORITY_WAIT_NS
 from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import FIRST, Versions
-from keycluster.node.release import THIS_RELEASE
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import RegionShape
 from tests.support.node.archive_scene import play, soon

@@ -24,7 +24,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, Nod
 from keycluster.node.consensus import raft_driver, snapshot_files
 from keycluster.node.consensus.raft_driver import LogRetention, RaftDriver, Touched
 from keycluster.node.consensus.store_executor import StoreExecutor
-from keycluster.node.data_directory import Stores
+from keycluster.node.storage.data_directory import Stores
 
 T = TypeVar("T")
 N2, N3 = NodeId("n2"), NodeId("n3")

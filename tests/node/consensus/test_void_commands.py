@@ -29,7 +29,7 @@ from keycluster.node import member as member_module
 from keycluster.node.consensus import command_cost
 from keycluster.node.consensus.void_backoff import SUSPECT_S
 from keycluster.node.membership import recovery
-from keycluster.node.release import THIS_RELEASE
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.faults.node_faults import NO_LOG_KEPT
 from keycluster.simulations.region.majority_lost import go_on
 from keycluster.simulations.region.region import ACCOUNT

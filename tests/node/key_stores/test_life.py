@@ -17,9 +17,9 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.keys import descriptions
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import Keys, ListKeys
-from keycluster.node import maintenance
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.key_stores import deletions
+from keycluster.node.operations import maintenance
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.node.key_stores.registering import register
 from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process

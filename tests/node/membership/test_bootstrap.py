@@ -22,12 +22,12 @@ from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, is_unfinished, lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import public_key_of, public_key_of_private
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.seals.sealing import SEALED_NAME
 from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.storage.data_directory import MARK_NAME, DirectoryTaken, is_unfinished, lock_data, open_stores
 from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.node.region_on_disk import ACCOUNT, RegionOnDisk, node_config, secrets_on_disk
 

@@ -26,7 +26,6 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.frames import Join, JoinAnswer, decode_server_greeting, encode_greeting
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.data_directory import LOG_FOLDER, MARK_NAME, STATE_FOLDER, DirectoryTaken, is_unfinished
 from keycluster.node.identity.pki import CertificateRefused, public_key_of, public_key_of_private
 from keycluster.node.membership.admission import TOKEN_REFUSED, Admitter, prepare_admission
 from keycluster.node.membership.join_messages import Admission, ask, read_answer
@@ -41,6 +40,7 @@ from keycluster.node.membership.joining import (
 )
 from keycluster.node.membership.token_issue import new_join_token
 from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, SealError, wrap_info
+from keycluster.node.storage.data_directory import LOG_FOLDER, MARK_NAME, STATE_FOLDER, DirectoryTaken, is_unfinished
 from keycluster.node.system.environment import RealDisk
 from tests.support.node.region_on_disk import HOUR, TIMING, RegionOnDisk, node_config, read_frame, secrets_on_disk
 from tests.support.node.system.tls_parties import new_parties

@@ -23,13 +23,13 @@ from keycluster.node.backup.data_directory import opened_folder, read_recovery_k
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.backup.state_files import install_backup, snapshot_as_backup
 from keycluster.node.config import NodeConfig
-from keycluster.node.data_directory import DirectoryTaken, holds_node, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.recovery_key import NewRecoveryKey, derive_recovery_key
 from keycluster.node.identity.recovery_wraps import open_authentication_key
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.restoring import RestoredRegion, RestoreFailed, restore_region
 from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.storage.data_directory import DirectoryTaken, holds_node, open_stores
 from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.node.region_on_disk import ACCOUNT, node_config, secrets_on_disk
 

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.wire.errors import ThrottlingException
+from keycluster.node.concurrency.quota import AccountQuota
 from keycluster.node.processes.shared_memory import SharedMemory
-from keycluster.node.quota import AccountQuota
 
 PROCESSES = (1, 2, 3)
 

@@ -17,8 +17,8 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.actors import describe
 from keycluster.node.audit import write_auditor
+from keycluster.node.concurrency.actors import describe
 from keycluster.node.consensus.raft_driver import RaftDriver
 from keycluster.node.identity import certificates
 from keycluster.node.rotation import steps

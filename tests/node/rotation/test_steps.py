@@ -25,8 +25,8 @@ from keycluster.cluster.schema.region.rotation import (
 )
 from keycluster.cluster.state_machine.sealed_rows import SEALED_FIELDS, STEP_ROWS, token_meta
 from keycluster.cluster.types import SECOND
-from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.identity import pki
+from keycluster.node.identity.backing_keys import new_backing_key
 from keycluster.node.identity.certificates import seal_authority
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.identity.recovery_wraps import open_authentication_key, open_generations, seal_recovery_key

@@ -10,9 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keycluster.node.status.warnings import swap_warning
 from keycluster.node.system import hardening
 from keycluster.node.system.hardening import HardeningRefused, child_environment, refuse_key_log
-from keycluster.node.warnings import swap_warning
 
 DEADLINE = 20
 

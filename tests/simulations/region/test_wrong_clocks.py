@@ -8,7 +8,7 @@ import trio
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import ConflictException
-from keycluster.node.release import Release
+from keycluster.node.membership.release import Release
 from keycluster.simulations.region import finish, node, region, run, wrong_clocks
 from keycluster.simulations.runs import RunSpec, Simulator
 from tests.support.full import FULL

@@ -17,10 +17,10 @@ from keycluster.cli import main as cli_main
 from keycluster.cli.region import node_reports
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.versions import KNOWN
-from keycluster.node import self_test
 from keycluster.node.config import load_config, write_config
 from keycluster.node.consensus import disk_space
 from keycluster.node.membership import version_raiser
+from keycluster.node.startup import self_test
 from keycluster.node.system.environment import RealClock
 from tests.support.node.key_stores.registering import write_endpoints
 from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process

@@ -31,22 +31,22 @@ from keycluster.cluster.versions import FIRST, Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig, TimingConfig, load_config, write_config
-from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from keycluster.node.member import Member
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
+from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.handlers.keys.lifecycle import create_key
-from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.run import Node
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.storage.data_directory import lock_data, open_stores
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 from tests.support.ports import free_address, free_port

@@ -45,7 +45,6 @@ from keycluster.cluster.wire.frames import (
 )
 from keycluster.node.config import NodeConfig, TimingConfig, parse_config
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.membership.bootstrap import FoundedRegion, found_region
 from keycluster.node.membership.join_token import JoinToken, parse_join_token
@@ -53,6 +52,7 @@ from keycluster.node.membership.shared_settings import SharedSettings
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.seals.sealing import NodeSecrets, open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER
 from keycluster.node.system.environment import real_environment
 
 ACCOUNT = AccountId("123456789012")

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from keycluster.node.config import NodeConfig, load_config
-from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER, Stores, open_stores
 from keycluster.node.seals.sealing import SEALED_NAME, NodeSecrets, open_secrets
 from keycluster.node.seals.source import open_seal
+from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER, Stores, open_stores
 from keycluster.node.system.environment import real_environment
 
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 if __name__ == "__main__":
     with suppress(ImportError):
-        from keycluster.node.store_upkeep import StoreUpkeep
+        from keycluster.node.storage.store_upkeep import StoreUpkeep
 
         def listening(self, *arguments, original=StoreUpkeep.__init__):
             original(self, *arguments)

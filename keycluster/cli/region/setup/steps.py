@@ -62,7 +62,6 @@ from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import NodeConfig, load_config
-from keycluster.node.data_directory import holds_node, is_unfinished
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key
 from keycluster.node.identity.recovery_key import NewRecoveryKey
 from keycluster.node.membership.joining import JoinFailed, join_region
@@ -72,6 +71,7 @@ from keycluster.node.seals.sealing import PENDING_NAME
 from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.settings.toml_file import read_toml
 from keycluster.node.startup.paths import can_be_made, path_entries
+from keycluster.node.storage.data_directory import holds_node, is_unfinished
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.mounts import record_mounts
 from keycluster.node.system.variables import FILE_NAME, FILE_VARIABLE

@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
-from keycluster.node.actors import RESTART_FIRST_S, RESTART_LONGEST_S
+from keycluster.node.concurrency.actors import RESTART_FIRST_S, RESTART_LONGEST_S
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.token.pkcs11.messages import Answer, AnyCall, Open, PinRefused, Refusal, values
 from keycluster.node.hsm.token.pkcs11.process import (

@@ -21,8 +21,8 @@ from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import SECOND, AccountId, KeyId
 from keycluster.cluster.wire import admin, iam
 from keycluster.cluster.wire.errors import NoSuchEntityException
-from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.identity.access_keys import generate_unique_id
+from keycluster.node.identity.backing_keys import new_backing_key
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 

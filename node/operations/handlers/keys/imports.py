@@ -44,7 +44,7 @@ from keycluster.cluster.state_machine.sealed_rows import import_meta, token_meta
 from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, ValidationException
-from keycluster.node.backing_keys import key_token
+from keycluster.node.identity.backing_keys import key_token
 from keycluster.node.operations import private_key_check
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Handler, Invocation

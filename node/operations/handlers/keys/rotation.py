@@ -16,7 +16,7 @@ from keycluster.cluster.state_machine.keys.material import material_state
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException
-from keycluster.node.backing_keys import new_backing_key
+from keycluster.node.identity.backing_keys import new_backing_key
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.pagination import Listing, page_of, page_size, position_of
 

@@ -13,8 +13,8 @@ from keycluster.cluster.schema.limits import check_kind
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ValidationException
-from keycluster.node.backing_keys import key_token
 from keycluster.node.backup.own_keys import find_key, present_material_ids
+from keycluster.node.identity.backing_keys import key_token
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 

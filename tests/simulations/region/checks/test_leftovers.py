@@ -8,9 +8,9 @@ from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.records import Table
 from keycluster.node.audit.digests.announcements import FileAnnouncer
 from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.node.processes.shared_memory import ALIVE_AT
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
-from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.schedule import check_schedule
 from keycluster.simulations.region.region import DELIVER_SECONDS, SimRegion

@@ -9,9 +9,9 @@ from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.node.config import load_config
-from keycluster.node.data_directory import Stores
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
+from keycluster.node.storage.data_directory import Stores
 from keycluster.node.system.environment import real_environment
 from tests.support.region.node_disk import NodeDisk
 from tests.support.region.power_cuts.recording import Recording

@@ -11,7 +11,7 @@ from keycluster.cluster.state_machine.iam.session_rows import BATCH
 from keycluster.cluster.wire import access, iam, sts
 from keycluster.cluster.wire.errors import KMSInternalException, UnsupportedOperationException
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser
-from keycluster.node.maintenance import Maintenance
+from keycluster.node.operations.maintenance import Maintenance
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT, NOW
 from tests.support.identity_machine import trust_policy, web_trust_policy

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.quota import ACCOUNT_PART, AccountQuota
+from keycluster.node.concurrency.quota import ACCOUNT_PART, AccountQuota
 
 
 def test_account_alone_has_its_share_and_no_more() -> None:

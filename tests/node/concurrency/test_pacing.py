@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from keycluster.node.concurrency.pacing import PAUSE_S_MAX, RESPONSE_DELAY_S_MAX, paced_response, pause_scan, scan_page
 from keycluster.node.multi_region import messages, receiver, replicator
 from keycluster.node.multi_region.monitor import PAGE_KEYS, ProblemMonitor
-from keycluster.node.pacing import PAUSE_S_MAX, RESPONSE_DELAY_S_MAX, paced_response, pause_scan, scan_page
 from tests.support.context_on_memory import MemoryState
 
 

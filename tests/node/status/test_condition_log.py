@@ -7,8 +7,8 @@ import pytest
 import structlog.testing
 
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.node.condition_log import ConditionLog
 from keycluster.node.consensus.interface import Consensus, MemberStatus
+from keycluster.node.status.condition_log import ConditionLog
 
 N0, N1, N2 = map(NodeId, ("n0", "n1", "n2"))
 UNKNOWN = MemberStatus(

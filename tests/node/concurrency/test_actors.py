@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from keycluster.node.actors import (
+from keycluster.node.concurrency.actors import (
     RESTART_FIRST_S,
     ActorSpec,
     Mailbox,

@@ -12,7 +12,7 @@ All processes of a node count against the same limit (`shared_counters.py`).
 from typing import Final
 
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.shared_counters import ALONE, SharedCounters
+from keycluster.node.concurrency.shared_counters import ALONE, SharedCounters
 
 ACCOUNT_PART: Final = 4
 """An account may hold a quarter of the limit, however many access keys it has. Three quarters are left for others."""

@@ -19,7 +19,7 @@ from keycluster.cluster.environment import Environment, HelperFailed
 from keycluster.cluster.store.database import PAGE_BYTES, Database
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.node.pacing import pause_scan, scan_page
+from keycluster.node.concurrency.pacing import pause_scan, scan_page
 from keycluster.node.system import page_cache
 
 HOUR_NS: Final = 3_600 * SECOND

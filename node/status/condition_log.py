@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from keycluster.cluster.types import NodeId
-from keycluster.node.actors import next_look
+from keycluster.node.concurrency.actors import next_look
 from keycluster.node.consensus.interface import Consensus, MemberStatus
 
 LOOK_EVERY_S: Final = 1.0

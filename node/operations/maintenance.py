@@ -41,8 +41,8 @@ from keycluster.cluster.state_machine.region.time_correction import corrected_ti
 from keycluster.cluster.state_machine.requests import has_expired
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.identity.backing_keys import new_backing_key
 
 LOOK_EVERY_S = 5.0  # A deletion or rotation can be late by up to this much.
 COUNTS_MAX = 200  # Maximum number of `CountKeys` commands per check, so that other work isn't starved.

@@ -15,8 +15,8 @@ from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node import maintenance
-from keycluster.node.maintenance import Maintenance
+from keycluster.node.operations import maintenance
+from keycluster.node.operations.maintenance import Maintenance
 from tests.support.applying_context import ApplyingContext
 from tests.support.identity_machine import IdentityMachine
 

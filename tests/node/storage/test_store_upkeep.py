@@ -14,11 +14,11 @@ from keycluster.cluster.store.database import REWRITE_LEAVES_BYTES
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import DeleteKey, KeyMade, MakeKey, Spread
-from keycluster.node import store_upkeep
 from keycluster.node.consensus.store_checks import POLL_S
 from keycluster.node.hsm.run import UPKEEP_POLL_S
 from keycluster.node.hsm.state.record_store import REWRITTEN, RecordStore, StoreUpdate
-from keycluster.node.store_upkeep import DAY_NS, HOUR_NS, StoreUpkeep
+from keycluster.node.storage import store_upkeep
+from keycluster.node.storage.store_upkeep import DAY_NS, HOUR_NS, StoreUpkeep
 from keycluster.node.system.environment import real_environment
 from tests.support.node.archive_scene import play, soon
 from tests.support.node.hsm.cluster_in_process import hsm_cluster

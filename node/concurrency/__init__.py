@@ -1,0 +1,1 @@
+"""Supervised actors, and the limits by which tasks and processes share a node's resources."""
