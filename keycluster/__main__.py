@@ -7,6 +7,8 @@ interpreter has loaded already.
 import _signal  # type: ignore[import-not-found]  # `signal` takes milliseconds to load.
 import sys
 
+IS_LINUX = sys.platform == "linux"
+
 
 def main() -> int:
     """Runs one command and returns its exit status."""
@@ -26,6 +28,12 @@ def main() -> int:
 
 
 def _run(*, catch_interrupts: bool) -> int:
+    noun = next((word for word in sys.argv[1:] if word != "--json"), "")
+    if IS_LINUX and noun in ("node", "hsm"):  # A server starts without loading the command line.
+        from keycluster.node.main import parse_server_command, run_server  # noqa: PLC0415
+
+        if (options := parse_server_command(sys.argv[1:])) is not None:
+            return run_server(options, catch_interrupts=catch_interrupts)
     from keycluster.cli.main import main as run  # noqa: PLC0415
 
     return run(catch_interrupts=catch_interrupts)

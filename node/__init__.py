@@ -2,6 +2,8 @@
 
 Layers, highest first. Each depends only on those below it:
 
+    main                           the entry points of KMS nodes and HSM nodes
+    daemon                         their processes: privileges, logging, unsealing and signals
     run                            connects the two halves and runs them
     monitoring                     health checks and metrics
     processes · services           additional request server processes · services that run once per node

@@ -91,10 +91,10 @@ def _run(options: argparse.Namespace, output: Output) -> None:
 
     import trio
 
-    from keycluster.cli.common.server_process import set_up_logging
     from keycluster.client.system import disable_core_dumps
     from keycluster.console.server import Console
     from keycluster.console.settings import Settings
+    from keycluster.node.daemon.server_process import set_up_logging
 
     disable_core_dumps()
     if options.parent is not None:
@@ -124,7 +124,7 @@ def _run(options: argparse.Namespace, output: Output) -> None:
 async def _serve_until_signal(console: "Console", listener: "socket.socket", tls: "TlsFiles | None") -> None:
     import trio
 
-    from keycluster.cli.common.server_process import stop_on_signal
+    from keycluster.node.daemon.server_process import stop_on_signal
 
     stop = trio.Event()
     async with trio.open_nursery() as nursery:

@@ -29,7 +29,7 @@ from rich.table import Table
 from keycluster import KeyClient, errors
 from keycluster.cli.common.trail_files import ReadProgress
 from keycluster.cli.dev.directory import OBJECTS
-from keycluster.cli.main import INTERRUPTED
+from keycluster.cluster.command_failure import INTERRUPTED
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
 from keycluster.node.audit_tools.reading.sources import DirectorySource

@@ -99,7 +99,7 @@ def _kms(options: argparse.Namespace, output: Output) -> None:
         ) from None
     import trio
 
-    from keycluster.cli.common.server_process import set_up_logging
+    from keycluster.node.daemon.server_process import set_up_logging
 
     context = context_of(options.context) or {}
     if PURPOSE in context:
@@ -125,9 +125,9 @@ def _kms(options: argparse.Namespace, output: Output) -> None:
 @_reporting_setup_errors()
 def _init(options: argparse.Namespace, output: Output) -> None:
     hardened()
-    from keycluster.cli.common.server_process import set_up_logging
     from keycluster.kubernetes.api_client import KubernetesApi
     from keycluster.kubernetes.pod_setup import PodSetup, read_settings
+    from keycluster.node.daemon.server_process import set_up_logging
     from keycluster.node.system.environment import real_environment
 
     settings = read_settings(options.settings)

@@ -6,22 +6,19 @@ never shows a traceback.
 """
 
 import argparse
-import errno
 import io
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Final
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.linux_only import check_system
 from keycluster.cli.parser import Parser
 from keycluster.cli.tree import build_parser
 from keycluster.client import system
-
-INTERRUPTED: Final = 130  # As in shells: 128 plus the number of SIGINT.
+from keycluster.cluster.command_failure import INTERRUPTED
 
 
 def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = False) -> int:
@@ -70,23 +67,14 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
     return status or 0
 
 
-@contextmanager
-def _without_root(options: argparse.Namespace) -> Iterator[None]:
-    """Keeps every command from using, as root, a configuration that a node can edit, and explains what that denies."""
-    given, is_dropped = vars(options), False
-    if system.PLATFORM == "linux" and given.get("config") and not given.get("drops_root_itself"):
-        from keycluster.cli.common.users import become_service_user  # Other systems lack its modules.
+def _without_root(options: argparse.Namespace) -> AbstractContextManager[None]:
+    """Keeps every command from using, as root, a configuration that a node can edit."""
+    given = vars(options)
+    if system.PLATFORM != "linux" or not given.get("config") or given.get("drops_root_itself"):
+        return nullcontext()
+    from keycluster.node.daemon.users import without_root  # Other systems lack its modules.
 
-        is_dropped = become_service_user(options.config)
-    try:
-        yield
-    except (CommandFailed, PermissionError) as error:
-        if not is_dropped or os.strerror(errno.EACCES) not in str(error):
-            raise
-        failure = error if isinstance(error, CommandFailed) else CommandFailed(reason(error))
-        cause = f"the command runs as user {os.getuid()}, who owns a part of {options.config}"
-        failure.hint = "; ".join(filter(None, (f"{cause}, so name files that this user can use", failure.hint)))
-        raise failure from None
+    return without_root(options.config)
 
 
 def _discard_output() -> None:

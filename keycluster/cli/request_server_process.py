@@ -1,4 +1,4 @@
-"""The entry point of a request server process. Only a node starts it.
+"""The name by which a node starts a request server process (`node/daemon/request_server.py`).
 
     python -m keycluster.cli.request_server_process RELEASE LOG_LEVEL LOG_FORMAT INHERITANCE
 
@@ -6,59 +6,9 @@ Another release may have been installed since the node started. So every release
 release as its first argument.
 """
 
-import signal
 import sys
 
-
-def main(release: str, *words: str) -> int:
-    """Returns the exit status."""
-    # A service manager may signal all of the node's processes. The member process shuts this one down gracefully.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)
-    from keycluster.node.system.hardening import harden
-
-    harden()
-    from importlib.metadata import version
-
-    if version("keycluster") != release:
-        print(f"keycluster: the node runs {release}, and another release is installed: restart it", file=sys.stderr)
-        return 1
-    return _serve(*words)
-
-
-def _serve(log_level: str, log_format: str, inheritance: str) -> int:
-    from keycluster.node.system.children import inherit, inherited_usage
-
-    parent, network = inherit(inheritance)  # Before the slow imports: from here on this process exits with its parent.
-    from dataclasses import replace
-
-    import trio
-
-    from keycluster.cli.common.server_process import SWITCH_S, set_up_logging, spare_collector
-    from keycluster.cluster.store.errors import StoreError
-    from keycluster.cluster.wire.struct_types import learn_struct_types
-    from keycluster.node.concurrency.actors import describe
-    from keycluster.node.processes.run import serve_for
-    from keycluster.node.system.environment import real_environment
-
-    set_up_logging(log_level, json=log_format == "json")
-    sys.setswitchinterval(SWITCH_S)
-    learn_struct_types()
-
-    async def serve() -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(inherited_usage(inheritance).publish)
-            await serve_for(parent, replace(real_environment(), network=network), lambda _: spare_collector())
-            nursery.cancel_scope.cancel()
-
-    status = 0
-    try:
-        trio.run(serve)
-    except* (StoreError, OSError) as group:
-        print(f"keycluster: a request server stops: {describe(group)}", file=sys.stderr)
-        status = 1
-    return status
-
+from keycluster.node.daemon.request_server import main
 
 if __name__ == "__main__":
     sys.exit(main(*sys.argv[1:]))

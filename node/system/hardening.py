@@ -21,6 +21,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from keycluster.cluster.command_failure import CommandFailed
+
 PRIVATE_UMASK = 0o077
 
 # <sys/prctl.h>, <sys/mman.h>, <linux/capability.h>
@@ -37,7 +39,7 @@ SYSINFO_TOTAL_SWAP = 8
 KEY_LOG_VARIABLE = "SSLKEYLOGFILE"
 
 
-class HardeningRefused(Exception):
+class HardeningRefused(CommandFailed):
     """A required hardening step failed, so the process must not handle secrets. The message is for the operator."""
 
 

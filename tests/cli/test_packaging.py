@@ -124,7 +124,7 @@ def test_collected_packages_install_without_a_network(built: Path, tmp_path: Pat
         command = [installed / "bin" / program, *arguments]
         return subprocess.run(command, cwd=tmp_path, env={}, stdout=subprocess.PIPE, text=True, check=True).stdout
 
-    is_compiled = "import keycluster.cli.common.node_process as node; print(node.IS_COMPILED, end='')"
+    is_compiled = "import keycluster.node.daemon.kms as node; print(node.IS_COMPILED, end='')"
     run("pip", "install", "--no-index", "--find-links", wheels, "keycluster")
     assert run("keycluster", "version").startswith("keycluster ")
     assert run("python", "-c", is_compiled) == "True"

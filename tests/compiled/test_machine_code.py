@@ -42,7 +42,7 @@ def test_all_of_it_is_compiled_or_nothing() -> None:
 
 @compiled_only
 def test_a_node_needs_nothing_of_the_compiler() -> None:
-    loaded = python(ROOT, "import sys, keycluster.cli.common.node_process; print(*sys.modules)").split()
+    loaded = python(ROOT, "import sys, keycluster.node.daemon.kms; print(*sys.modules)").split()
     assert set(MODULES) <= set(loaded)
     assert [name for name in loaded if name.startswith(("mypy", "librt"))] == []
 

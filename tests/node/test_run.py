@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 import pytest
 import trio
 
-from keycluster.cli.common.node_process import failure_of
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
 from keycluster.cluster.schema.region.members import MemberRole, load_member
 from keycluster.cluster.schema.region.records import region_version
@@ -19,6 +18,7 @@ from keycluster.cluster.types import KeyId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.limits import NEWCOMERS
 from keycluster.node.consensus.raft_driver import LogRetention
+from keycluster.node.daemon.kms import failure_of
 from keycluster.node.identity.pki import AuthorityName
 from keycluster.node.system.environment import RealDisk, real_environment
 from keycluster.node.system.network import RealNetwork

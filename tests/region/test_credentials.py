@@ -192,7 +192,7 @@ def test_a_server_logs_each_time_that_its_file_breaks(user):
     script = f"""
 import pathlib
 from keycluster import SyncKeyClient
-from keycluster.cli.common.server_process import set_up_logging
+from keycluster.node.daemon.server_process import set_up_logging
 from keycluster.client import renewal
 from tests.support.waiting import wait_for
 set_up_logging("info", json=True)

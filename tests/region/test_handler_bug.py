@@ -12,10 +12,10 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.cli.common.exit_status import BUG
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.daemon.exit_status import BUG
 from tests.support.ports import free_address
 from tests.support.region import buggy_handler
 from tests.support.region.machines import WAIT_S_MAX, Machines

@@ -136,7 +136,7 @@ def as_root(machine: SetupMachine, *words: object) -> subprocess.CompletedProces
     """Runs a command in a process of its own, in which `setup` has NODE as the node's user and starts no service."""
     script = f"""
 import sys
-from keycluster.cli.common import users
+from keycluster.node.daemon import users
 from keycluster.cli.main import main
 from keycluster.cli.region.setup import command, service, steps
 users.service_user_ids = lambda: {{{NODE}}}

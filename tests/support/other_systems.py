@@ -47,6 +47,7 @@ def _imitate(system):
             for name in names.split():
                 vars(importlib.import_module(module)).pop(name, None)
     importlib.import_module("keycluster.client.system").PLATFORM = PLATFORMS[system]
+    importlib.import_module("keycluster.__main__").IS_LINUX = False
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from typing import Any
 
 from keycluster.cli.backup.sources import open_source, parse_source
 from keycluster.cli.common.bootstrap import begin_region
-from keycluster.cli.common.environment_file import default_file, use_bucket_variables
+from keycluster.cli.common.environment_file import use_bucket_variables
 from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.node_setup import config_and_environment
 from keycluster.cli.common.output import Output, printable, when
@@ -15,6 +15,7 @@ from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.node.config import NodeConfig
+from keycluster.node.daemon.service_variables import default_file
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.membership.shared_settings import FormerSettings

@@ -18,15 +18,9 @@ DEFAULT_ACCOUNT = "123456789012"
 
 def hardened() -> "Hardening":
     """Hardens this process before it loads any secret. Raises CommandFailed."""
-    from keycluster.node.system.hardening import (  # Before the import of any module that handles secrets.
-        HardeningRefused,
-        harden,
-    )
+    from keycluster.node.system.hardening import harden  # Before the import of any module that handles secrets.
 
-    try:
-        return harden()
-    except HardeningRefused as refused:
-        raise CommandFailed(str(refused)) from None
+    return harden()
 
 
 def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, Environment]":
@@ -45,3 +39,16 @@ def check_owner(data: Path) -> None:
     """Raises CommandFailed if another user owns the data directory. The node couldn't read files written there."""
     if data.exists() and data.stat().st_uid != os.geteuid():
         raise CommandFailed(f"run this as the user who owns {data}: the node couldn't read your files")
+
+
+def become_owner(data: Path) -> None:
+    """Like `check_owner`, but root permanently becomes the owner.
+
+    The owner can edit the configuration, so the programs that it names must not run as root.
+    """
+    from keycluster.node.daemon.users import Identity  # Other systems lack its modules.
+
+    found = data.stat()
+    if os.geteuid() == 0 and found.st_uid != 0:
+        Identity.of_owner(found).become_permanently()
+    check_owner(data)

@@ -34,9 +34,7 @@ import trio
 from keycluster import Credentials, KeyClient, NodeAddress, errors
 from keycluster import Endpoints as ClientEndpoints
 from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
-from keycluster.cli.common.node_process import failure_of, open_node
 from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.common.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
 from keycluster.cli.dev.console import DevConsole
 from keycluster.cli.dev.directory import (
     CA_FILE,
@@ -69,6 +67,8 @@ from keycluster.node.config import (
     NodeConfig,
     write_config,
 )
+from keycluster.node.daemon.kms import failure_of, open_node
+from keycluster.node.daemon.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.endpoint_node import EndpointNode

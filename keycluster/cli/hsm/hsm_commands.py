@@ -6,7 +6,6 @@ that reaches the members.
 """
 
 import argparse
-import signal
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
@@ -17,6 +16,7 @@ from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 from keycluster.cli.hsm import application_commands, custody_commands, pkcs11_commands
+from keycluster.node.main import add_server_options, run_hsm_node
 
 DESCRIPTION: Final = (
     "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
@@ -165,15 +165,7 @@ def _add_probe(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
 
 def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     node = group.add_parser("run", help="run an HSM node", description=NODE_DESCRIPTION)
-    _add_config(node)
-    node.add_argument("--json", action="store_true", help="print JSON")
-    node.add_argument(
-        "--log-level",
-        default="info",
-        choices=["debug", "info", "warning", "error"],
-        help="minimum level of the log on standard error (default: info)",
-    )
-    node.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # Set by `dev`: the node exits with this process.
+    add_server_options(node)
     node.set_defaults(run=_node)
 
 
@@ -339,20 +331,7 @@ def _officers(
 
 
 def _node(options: argparse.Namespace, output: Output) -> None:
-    hardened()
-    from keycluster.cli.common.environment_file import load_service_variables
-    from keycluster.cli.common.exit_status import restartable
-    from keycluster.cli.common.server_process import set_up_logging
-    from keycluster.cli.hsm.node import run_hsm_node_process
-    from keycluster.node.system.hardening import die_with_parent
-
-    if options.parent is not None:
-        die_with_parent(options.parent, signal_number=signal.SIGKILL)
-    set_up_logging(options.log_level, json=output.json)
-    variables = load_service_variables()
-    hardened()
-    with restartable():
-        run_hsm_node_process(options.config, variables)
+    run_hsm_node(options)
 
 
 def _later(module: str, name: str) -> Run:

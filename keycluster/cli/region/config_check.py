@@ -13,12 +13,14 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from keycluster.cli.common.environment_file import default_file, read_environment_file, use_bucket_variables
+from keycluster.cli.common.environment_file import read_environment_file, use_bucket_variables
 from keycluster.cli.common.installation import service_of
+from keycluster.cli.common.node_setup import become_owner
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.seal_check import check_with_seals
-from keycluster.cli.common.users import as_editor, become_owner
 from keycluster.node.config import NODE_TABLES, config_of
+from keycluster.node.daemon.service_variables import default_file
+from keycluster.node.daemon.users import as_editor
 from keycluster.node.hsm.config import HSM_TABLES, hsm_config_of, is_hsm_config
 from keycluster.node.settings.toml_file import ConfigError, read_toml, unknown_names
 from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning

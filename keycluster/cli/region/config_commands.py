@@ -41,9 +41,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _check(options: argparse.Namespace, output: Output) -> int:
     hardened()  # The check opens the node's secrets.
-    from keycluster.cli.common.environment_file import read_environment_file, replace_environment
-    from keycluster.cli.common.users import as_editor, become_editor
+    from keycluster.cli.common.environment_file import read_environment_file
     from keycluster.cli.region.config_check import check_config
+    from keycluster.node.daemon.service_variables import replace_environment
+    from keycluster.node.daemon.users import as_editor, become_editor
     from keycluster.node.settings.toml_file import ConfigError
     from keycluster.node.system.variables import overridden
 

@@ -1,7 +1,6 @@
 """The commands that create and run nodes: `keycluster node run`, `init`, `join` and `recover`."""
 
 import argparse
-import signal
 import sys
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.recovery_shares import add_share_options
 from keycluster.cli.common.trail_files import add_bucket_options
+from keycluster.node.main import add_server_options, run_kms_node
 
 NODE_DESCRIPTION = (
     "Runs a node that `region init` or `node join` created, until SIGINT or SIGTERM. "
@@ -44,20 +44,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         ("region", "recover", "recover a region from one node after losing the quorum", RECOVER_DESCRIPTION, _recover),
     ):
         parser = noun(commands, subject).add_parser(name, help=help_text, description=description)
+        parser.set_defaults(run=run)
+        if name == "run":
+            add_server_options(parser)
+            continue
         parser.add_argument(
             "--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)"
         )
         parser.add_argument("--json", action="store_true", help="print JSON")
-        parser.set_defaults(run=run)
-        if name == "run":
-            parser.add_argument(
-                "--log-level",
-                default="info",
-                choices=["debug", "info", "warning", "error"],
-                help="minimum level of the log on standard error (default: info)",
-            )
-            # Set by `dev`: the node exits with this process.
-            parser.add_argument("--parent", type=int, help=argparse.SUPPRESS)
         if name == "init":
             parser.add_argument(
                 "--account",
@@ -86,19 +80,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _node(options: argparse.Namespace, output: Output) -> None:
-    hardening = hardened()
-    from keycluster.cli.common.exit_status import restartable
-    from keycluster.cli.common.server_process import set_up_logging
-    from keycluster.node.system.hardening import die_with_parent
-
-    if options.parent is not None:
-        # SIGKILL also stops a paused node. With SIGTERM it would outlive its parent and keep its ports.
-        die_with_parent(options.parent, signal_number=signal.SIGKILL)
-    logging = set_up_logging(options.log_level, json=output.json)
-    with restartable():
-        from keycluster.cli.common.node_process import run_node_process
-
-        run_node_process(options.config, hardening=hardening, logging=logging)
+    run_kms_node(options)
 
 
 def _init(options: argparse.Namespace, output: Output) -> None:

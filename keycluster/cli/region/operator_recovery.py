@@ -15,11 +15,9 @@ import trio
 
 from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
 from keycluster.cli.common.file_kinds import FileKind
-from keycluster.cli.common.node_process import failure_of, load_node, open_node
 from keycluster.cli.common.node_setup import check_owner, hardened
 from keycluster.cli.common.officer_keys import read_quorum
 from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.common.server_process import set_up_logging
 from keycluster.cluster import features
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import CommandBody
@@ -31,6 +29,8 @@ from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.daemon.kms import failure_of, load_node, open_node
+from keycluster.node.daemon.server_process import set_up_logging
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,

@@ -11,8 +11,7 @@ from typing import Any, Final
 
 import trio
 
-from keycluster.cli.common.environment_file import default_file, use_bucket_variables
-from keycluster.cli.common.node_process import OpenDataDirectory, open_folder
+from keycluster.cli.common.environment_file import use_bucket_variables
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
 from keycluster.cluster.store.errors import StoreError
@@ -20,6 +19,8 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.archive.directory import open_archive
 from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, find_archive_end
 from keycluster.node.config import NodeConfig, node_hosts
+from keycluster.node.daemon.kms import OpenDataDirectory, open_folder
+from keycluster.node.daemon.service_variables import default_file
 from keycluster.node.identity.certificates import certified_for
 from keycluster.node.membership.recovery import (
     RecoveryRefused,

@@ -109,7 +109,7 @@ def _load(path: Path) -> "tuple[HasSeal, Environment]":
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.users import become_editor
+    from keycluster.node.daemon.users import become_editor
     from keycluster.node.seals.sealing import SealError, read_sealed
     from keycluster.node.seals.slots import pair_slots, slots_of
     from keycluster.node.seals.source import owner_of
@@ -149,7 +149,8 @@ def _source(seal: "SealConfig") -> str:
 
 def _test(options: argparse.Namespace, output: Output) -> int:
     hardened()
-    from keycluster.cli.common.users import become_editor, become_owner
+    from keycluster.cli.common.node_setup import become_owner
+    from keycluster.node.daemon.users import become_editor
     from keycluster.node.seals.sealing import RESEALED_NAME, SEALED_NAME, SealError
     from keycluster.node.seals.slots import Unsealer
     from keycluster.node.seals.source import ask_passphrase, owner_of
@@ -216,8 +217,9 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     if not (replaces or options.add or options.remove or options.sync):
         raise CommandFailed("give --add, --remove, --sync, --key-file or --passphrase", status=2)
     hardened()
-    from keycluster.cli.common.users import as_editor, become_editor, become_owner
+    from keycluster.cli.common.node_setup import become_owner
     from keycluster.cluster.environment import FolderInUse
+    from keycluster.node.daemon.users import as_editor, become_editor
     from keycluster.node.seals.change import change_running, change_seal
     from keycluster.node.seals.sealing import SealError, read_sealed
     from keycluster.node.seals.slots import pair_slots, slots_of
@@ -307,7 +309,7 @@ def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealCon
 
 def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Environment") -> "SealConfig":
     """Returns the configured seals after --remove and --add. Raises CommandFailed or OSError."""
-    from keycluster.cli.common.users import as_editor
+    from keycluster.node.daemon.users import as_editor
     from keycluster.node.hsm.config import HsmConfig, refuse_own_token
     from keycluster.node.seals.change import seals_in
     from keycluster.node.seals.sealing import RESEALED_NAME

@@ -33,7 +33,7 @@ GROWTH_MIB_MAX = 2.5
 
 NODE_WITH_DIVIDED_LIMITS = """
 import functools, runpy
-from keycluster.cli.common import node_process
+from keycluster.node.daemon import kms
 from keycluster.cluster.authorisation import principals, stored_policies
 from keycluster.cluster.store import database, log, state
 from keycluster.node.operations.framework import authoriser, node_context
@@ -49,7 +49,7 @@ for module, names in (
 ):
     for name in names.split():
         setattr(module, name, getattr(module, name) // {divisor})
-node_process.default_cache_bytes = lambda memory: node_context.CACHE_BYTES_MAX
+kms.default_cache_bytes = lambda memory: node_context.CACHE_BYTES_MAX
 for name in ("_user", "_session"):
     setattr(principals, name, functools.lru_cache(principals.PRINCIPALS_MAX)(getattr(principals, name).__wrapped__))
 runpy.run_module("keycluster", run_name="__main__")

@@ -7,11 +7,11 @@ import zlib
 import msgspec
 import pytest
 
-from keycluster.cli.common.node_process import default_cache_bytes, default_processes
 from keycluster.cluster.environment import LookupLimits
 from keycluster.cluster.wire.trail import GetUsageResponse, LookupEventsRequest, VerifyTrailResponse
 from keycluster.node.audit import lookup_messages as messages
 from keycluster.node.audit_tools.reading import scratch
+from keycluster.node.daemon.kms import default_cache_bytes, default_processes
 from keycluster.node.system.helper_process import open_helper
 from keycluster.node.system.memory_budget import READER_BYTES_MIN, SEAL_BYTES, divide_memory
 from tests.support.region import large_trail

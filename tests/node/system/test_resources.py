@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.common.node_process import default_cache_bytes, default_processes
+from keycluster.node.daemon.kms import default_cache_bytes, default_processes
 from keycluster.node.system.resources import usable_cores, usable_memory
 
 MACHINE = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

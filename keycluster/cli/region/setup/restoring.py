@@ -16,12 +16,12 @@ from keycluster.cli.common import bucket_options
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
-from keycluster.cli.common.users import as_editor
 from keycluster.cli.region.setup.plan import Plan, merged_config
 from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.records import StateReader
 from keycluster.node.backup.own_keys import cycle_text, find_key
+from keycluster.node.daemon.users import as_editor
 from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.settings.values import BUCKET_URL
 from keycluster.node.startup.files import check_certificate

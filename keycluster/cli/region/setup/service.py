@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from keycluster.cli.common.environment_file import replace_environment
 from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, template, unit_word
 from keycluster.cli.common.output import CommandFailed, printable
-from keycluster.cli.common.users import Identity
 from keycluster.cluster.environment import Disk
 from keycluster.node.config import NodeConfig
+from keycluster.node.daemon.service_variables import replace_environment
+from keycluster.node.daemon.users import Identity
 from keycluster.node.seals.programs import HELPER_VARIABLES
 from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind
 from keycluster.node.startup.systemd import UNITS, is_booted, mount_unit

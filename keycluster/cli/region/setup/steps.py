@@ -42,7 +42,6 @@ from keycluster.cli.common.recovery_shares import (
     new_recovery_key,
 )
 from keycluster.cli.common.seal_options import PIPE_NAME
-from keycluster.cli.common.users import Identity
 from keycluster.cli.region.setup import service
 from keycluster.cli.region.setup.checks import check_plan
 from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, join_failure, make_plan
@@ -62,6 +61,7 @@ from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import NodeConfig, load_config
+from keycluster.node.daemon.users import Identity
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, generate_access_key
 from keycluster.node.identity.recovery_key import NewRecoveryKey
 from keycluster.node.membership.joining import JoinFailed, join_region

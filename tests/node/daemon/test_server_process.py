@@ -6,7 +6,7 @@ import json
 import pytest
 import structlog
 
-from keycluster.cli.common.server_process import set_up_logging
+from keycluster.node.daemon.server_process import set_up_logging
 
 
 class Terminal(io.StringIO):

@@ -15,10 +15,10 @@ from typing import Final
 
 import structlog
 
-from keycluster.cli.common import service_manager
-from keycluster.cli.common.output import printable
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.command_failure import printable
 from keycluster.cluster.environment import Disk
+from keycluster.node.daemon import service_manager
 from keycluster.node.seals.sealing import Seal, SealError, SealUnavailable
 from keycluster.node.seals.slots import Unsealer
 from keycluster.node.seals.source import (

@@ -28,7 +28,7 @@ async def report(serves: Callable[[], bool], stop: trio.Event) -> None:
     if not address:
         return
     with trio.move_on_after(SERVES_WITHIN_SECONDS):
-        while not serves() and not stop.is_set():
+        while not serves() and not stop.is_set():  # noqa: ASYNC110  # `serves` has no event.
             await trio.sleep(LOOK_EVERY_SECONDS)
     if not stop.is_set():
         state = "serves" if serves() else "runs, and doesn't serve yet: its log says why"

@@ -5,16 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.common.exit_status import restartable
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.environment import FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreFailed
 from keycluster.node.consensus.peers import RejectedByPeer
+from keycluster.node.daemon.exit_status import restartable
+from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.seals.sealing import SealError
 from tests.support.region.unit_sandbox import settings
 
-UNIT = settings(Path(__file__).parents[2] / "deploy/keycluster.service")
+UNIT = settings(Path(__file__).parents[3] / "deploy/keycluster.service")
 BUSY = OSError(errno.EADDRINUSE, "Address already in use")
 
 
@@ -51,6 +52,12 @@ def test_the_unit_restarts_unless_that_cannot_help(error: Exception, restarts: b
     with pytest.raises(CommandFailed) as caught, restartable():
         fail_after(error)
     assert is_restarted(caught.value.status) == restarts
+
+
+def test_an_hsm_node_is_restarted_after_its_token_failed() -> None:
+    with pytest.raises(CommandFailed) as caught, restartable(TokenFailed):
+        fail_after(ExceptionGroup("", [TokenFailed("unplugged")]))
+    assert is_restarted(caught.value.status)
 
 
 def test_an_uncaught_exception_is_shown_and_restarted(capsys: pytest.CaptureFixture[str]) -> None:

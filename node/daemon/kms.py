@@ -17,10 +17,7 @@ from typing import Final, cast
 import structlog
 import trio
 
-from keycluster.cli.common.environment_file import load_service_variables
-from keycluster.cli.common.output import CommandFailed, reason
-from keycluster.cli.common.seal_wait import Unsealed, wait_for_seal
-from keycluster.cli.common.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
+from keycluster.cluster.command_failure import CommandFailed, reason
 from keycluster.cluster.environment import Bucket, Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
@@ -31,6 +28,9 @@ from keycluster.node.api import IS_COMPILED
 from keycluster.node.concurrency.actors import describe
 from keycluster.node.config import NodeConfig, load_config
 from keycluster.node.consensus.peers import RejectedByPeer
+from keycluster.node.daemon.seal_wait import Unsealed, wait_for_seal
+from keycluster.node.daemon.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
+from keycluster.node.daemon.service_variables import load_service_variables
 from keycluster.node.membership.forgotten import FAREWELL_START
 from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX

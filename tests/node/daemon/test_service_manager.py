@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from keycluster.cli.common import service_manager
+from keycluster.node.daemon import service_manager
 
 
 @pytest.fixture(params=["a path", "an abstract name"])

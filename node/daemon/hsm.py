@@ -8,15 +8,15 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cli.common.output import CommandFailed, reason
-from keycluster.cli.common.seal_wait import wait_for_seal
-from keycluster.cli.common.server_process import run_until_signal
+from keycluster.cluster.command_failure import CommandFailed, reason
 from keycluster.cluster.environment import Clock, Environment, FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.archive.directory import open_archive
 from keycluster.node.concurrency.actors import ActorSpec, OnFailure, describe
+from keycluster.node.daemon.seal_wait import wait_for_seal
+from keycluster.node.daemon.server_process import run_until_signal
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.log import NotLogged

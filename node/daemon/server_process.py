@@ -16,7 +16,7 @@ import structlog
 import trio
 from structlog.typing import EventDict, Processor, WrappedLogger
 
-from keycluster.cli.common import service_manager
+from keycluster.node.daemon import service_manager
 
 SWITCH_S: Final = 0.0001
 """The GIL switch interval: the longest that a thread returning from disk I/O waits for a busy event loop. Python's

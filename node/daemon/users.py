@@ -1,5 +1,6 @@
 """Lets root work as another user, so that it trusts no file that this user can edit or replace with a link."""
 
+import errno
 import os
 import pwd
 from collections.abc import Iterator
@@ -7,10 +8,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
-from keycluster.cli.common.node_setup import check_owner, hardened
-from keycluster.cli.common.output import CommandFailed
+from keycluster.cluster.command_failure import CommandFailed, reason
 from keycluster.node.startup.paths import path_entries, service_user_ids
-from keycluster.node.system.hardening import unlock_memory
+from keycluster.node.system.hardening import harden, unlock_memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Identity:
         os.setgroups(self.groups)
         os.setgid(self.gid)
         os.setuid(self.uid)
-        hardened()  # A change of user resets the protection from debuggers.
+        harden()  # A change of user resets the protection from debuggers.
 
     @contextmanager
     def assumed(self) -> Iterator[None]:
@@ -65,7 +65,7 @@ class Identity:
         os.setgroups(self.groups)
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, 0)
-        hardened()  # A change of user resets the protection from debuggers.
+        harden()  # A change of user resets the protection from debuggers.
 
 
 def editor_of(path: Path) -> Identity | None:
@@ -106,6 +106,21 @@ def become_service_user(config: Path) -> bool:
     return False
 
 
+@contextmanager
+def without_root(config: Path) -> Iterator[None]:
+    """Calls `become_service_user`. If that user is denied a file in the block, adds a hint to the error."""
+    is_dropped = become_service_user(config)
+    try:
+        yield
+    except (CommandFailed, PermissionError) as error:
+        if not is_dropped or os.strerror(errno.EACCES) not in str(error):
+            raise
+        failure = error if isinstance(error, CommandFailed) else CommandFailed(reason(error))
+        cause = f"the command runs as user {os.getuid()}, who owns a part of {config}"
+        failure.hint = "; ".join(filter(None, (f"{cause}, so name files that this user can use", failure.hint)))
+        raise failure from None
+
+
 def _become_reader(user: Identity, path: Path) -> None:
     exists = os.path.lexists(path)
     user.become_permanently()
@@ -114,14 +129,3 @@ def _become_reader(user: Identity, path: Path) -> None:
             f"user {user.uid} owns a part of {path}, so this command runs as that user, who can't read it",
             hint="give the directories above it to root, or the file to that user",
         )
-
-
-def become_owner(data: Path) -> None:
-    """Like `check_owner`, but root permanently becomes the owner.
-
-    The owner can edit the configuration, so the programs that it names must not run as root.
-    """
-    found = data.stat()
-    if os.geteuid() == 0 and found.st_uid != 0:
-        Identity.of_owner(found).become_permanently()
-    check_owner(data)
