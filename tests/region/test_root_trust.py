@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.cli.common import seal_options
 from keycluster.cli.common.installation import TEMPLATES, template, unit_word
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.main import main
-from keycluster.cli.region.setup import command, seals, service, steps
+from keycluster.cli.region.setup import command, service, steps
 from keycluster.node.startup import units
 from keycluster.node.system.environment import real_environment
 from tests.support.region.setup_machine import SetupMachine
@@ -119,9 +120,9 @@ def test_clevis_gets_nothing_from_its_caller(tmp_path: Path, monkeypatch: pytest
     script = f"#!{sys.executable}\nimport os\nprint(os.getsid(0) == os.getpid(), *os.environ)\n"
     (tmp_path / "clevis").write_text(script)
     (tmp_path / "clevis").chmod(0o755)
-    monkeypatch.setattr(seals, "SYSTEM_PATH", str(tmp_path), raising=False)
+    monkeypatch.setattr(seal_options, "SYSTEM_PATH", str(tmp_path), raising=False)
     monkeypatch.setenv("PATH", "/nonexistent")
-    shown = seals.TangServer("http://127.0.0.1:1", "").new_secret(real_environment().entropy)
+    shown = seal_options.TangServer("http://127.0.0.1:1", "").new_secret(real_environment().entropy)
     assert set(shown.split()) - {b"LC_CTYPE"} == {b"True", b"PATH"}
 
 
