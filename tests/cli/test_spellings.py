@@ -81,6 +81,7 @@ def test_equivalent_lines(line, same):
         ("--dri demo status", "unrecognized arguments: --dri; did you mean `--dir`?"),
         ("--dir d audit verify", "`audit verify` doesn't take --dir"),
         ("audit verify p --endpoints=e", "`audit verify` doesn't take --endpoints"),
+        ("--dir d node list-tokens --jso", "unrecognized arguments: --jso"),
         ("user create x", "did you mean `iam user`?"),
         ("key encrypt", "did you mean `data encrypt`?"),
         ("data encrypt --key k --out c", "unrecognized arguments: --out c\n"),
