@@ -1,6 +1,7 @@
-"""The PKCS #11 attributes in `Attributes.extra` (formats.md, "Credentials of an HSM application").
+"""Encodes the PKCS #11 attributes of an HSM key or object that have no field of their own in its record.
 
-The library writes them. Members read them too, to enforce those that restrict an object.
+They are stored together in `Attributes.extra` (formats.md, "Credentials of an HSM application"). Keycluster's PKCS #11
+library writes them. HSM nodes read them too, to enforce restrictions such as CKA_DESTROYABLE.
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
-"""Runs a task on the leader for each open link, and describes the links to operators.
+"""Runs a task on the leader for each linked region, to replicate multi-Region keys, and reports the links' status.
 
-All progress is in the replicated state, so a new leader continues where the old one stopped.
+The tasks keep their progress in the replicated state, so a new leader continues where the old one stopped.
 """
 
 from collections.abc import Callable

@@ -39,10 +39,10 @@ def is_confirmed(version: int) -> bool:
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
     """Returns the version number for an update of an object's attributes.
 
-    Among concurrent updates, the highest number wins. The number is based on the time `now_ms`. The number's lowest
-    bits hold `stage`, the update's replication progress.
+    Among concurrent updates, the highest number wins. The number is based on the time `now_ms`. Its lowest bits
+    hold `stage`, so that a reader can tell from the version alone whether the update has reached every member.
 
-    `is_stepping` adds a large constant, so that this update beats even later concurrent updates of the ordinary kind.
+    `is_stepping` gives the update priority: it adds a constant that outweighs any difference in time.
     Pass it for an update that must not be lost, such as setting CKA_DESTROYABLE to false.
     """
     steps, time = divmod(version, RESTRICTION_STEP)
