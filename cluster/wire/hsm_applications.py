@@ -425,9 +425,10 @@ class MaskingState(HsmMessage, frozen=True, gc=False):
 
 
 class OfferMaskingKeys(HsmRequest, frozen=True, gc=False):
-    """Asks a member for a temporary public key, to which the caller will wrap the cluster's masking keys.
+    """Asks an HSM node for a temporary public key, under which the caller will send it the cluster's wrapping keys.
 
-    The member's token generates that transport key pair. The response is a `Content` with the public key.
+    Those wrapping (masking) keys encrypt other keys for replication. The node generates the temporary key pair inside
+    its token. The response is a `Content` with the public key.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER

@@ -52,10 +52,11 @@ class Rotation(HsmMessage, frozen=True, gc=False):
 
 
 class RotationAttempt(HsmMessage, frozen=True, gc=False):
-    """A member's notice that it is about to switch to a new CA, as stored in a `ROTATION_ATTEMPT` record.
+    """An HSM node's notice that it is about to switch the cluster to a new CA, stored in a `ROTATION_ATTEMPT` record.
 
-    Once the announced switch can no longer happen, the notice is withdrawn by rewriting the record with version number
-    2.
+    The record's `version` field holds the attempt's status: 1 (open) while the switch may still happen, and 2 (closed)
+    once it can't. Replication keeps a record's highest version, so the closed record replaces the open one on every
+    node.
     """
 
     generation: int
@@ -102,8 +103,8 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
 class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
     """Tells an HSM node that missed a CA rotation whether to keep or destroy the keys that no other node has.
 
-    The node has quarantined (set aside) those keys, because an attacker with the old CA may have created them. The
-    response is empty (`Done`).
+    The node has withheld those keys from use ("set aside") pending this decision, because an attacker with the old CA's
+    private key may have created them. The response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
@@ -123,9 +124,10 @@ class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
 
 
 class ReadRotation(HsmRequest, frozen=True, gc=False):
-    """Reads a member's progress in the rotation of the CA and the masking keys.
+    """Requests an HSM node's progress in replacing the cluster's CA and its masking (key-wrapping) keys.
 
-    The officer may send it with a certificate from any of the cluster's CAs. The response is a `RotationState`.
+    The cluster's administrator may send it with a certificate from the current CA or an earlier one. The response is a
+    `RotationState`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER, HsmRole.MEMBER)

@@ -64,7 +64,7 @@ class Destination:
         return self._consensus.leader == self._node
 
     def archive(self) -> ArchiveRecord | None:
-        """Returns the archive's record from the replicated state.
+        """Returns the replicated record that describes the region's archive (its continuous backup).
 
         Returns None if archiving hasn't begun, or uses another bucket or directory than this node is configured for.
         """
@@ -150,10 +150,11 @@ class Destination:
             await self.record(NoteFork(left.parent, max(segment.last for segment in later)))
 
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
-        """Whether a log segment beyond the archive's recorded end was uploaded by another copy of the region.
+        """Whether an unexpected Raft log segment in the archive was uploaded by a clone of this region.
 
-        It is false for a segment that continues the archive with this node's own log entries: that upload just hasn't
-        been recorded in the replicated state.
+        The region records each upload in its replicated state (`chain`), and `segment` comes after the last recorded
+        upload. If the segment directly follows that upload and matches this node's log, it is the region's own upload
+        and just hasn't been recorded.
         """
         if (segment.after, segment.first) != (chain.end_id, chain.end + 1):
             return True

@@ -192,7 +192,10 @@ class Replay:
 
 
 def later_materials(state: StateReader, later: StateReader) -> Iterator[LaterMaterial]:
-    """Yields the key material that only the `later` state has, including the keys of custom key stores."""
+    """Yields the key material versions that a restore to `state` would lose, because only the `later` state has them.
+
+    Keys in custom key stores are included.
+    """
     for key in all_keys(later):
         earlier = load_key(state, key.key_id)
         for material in key.backing_keys:

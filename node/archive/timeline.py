@@ -91,7 +91,7 @@ class Timeline:
         return [name.removeprefix(self.prefix) for name in page]
 
     async def encryption_keys(self, objects: Iterable[str]) -> set[str]:
-        """Returns the KMS keys with which the store has encrypted these objects."""
+        """Returns the KMS keys that the object store used for server-side encryption of the named archive objects."""
         left, keys, failures = iter(objects), set[str | None](), list[ObjectStoreFailed]()
 
         async def ask() -> None:

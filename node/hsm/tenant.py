@@ -1,4 +1,4 @@
-"""The tenant directory, which belongs to the officer and not to any node.
+"""The tenant directory: the files that an HSM cluster's administrator (the officer) keeps, apart from any node.
 
     ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
     officer.sealed    the CAs' private keys and the rotations, encrypted under the officer's passphrase
@@ -65,7 +65,7 @@ CLUSTER_ID_LENGTH: Final = 11
 
 
 class TenantMissing(Exception):
-    """The tenant directory is missing, invalid or another tenant's. The message is one line for the officer."""
+    """The directory with the HSM cluster's CA is missing, invalid or another tenant's. The message is one line."""
 
 
 class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
@@ -152,7 +152,7 @@ class Tenant:
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """A checkpoint of a member's log, from the officer's last read: the entry count and the chain's hash."""
+    """The end of an HSM node's hash-chained audit log when the administrator last read it: entry count and hash."""
 
     entries: int
     head: bytes
@@ -184,7 +184,8 @@ def certify(
 ) -> bytes:
     """Issues a certificate (DER) from the tenant's CA. Raises `CertificateRefused` for an unsuitable key.
 
-    `hosts` are a member's host names. They default to `name`, because the list must not be empty.
+    `hosts` are the host names to list in the certificate, if it is for an HSM node. Every certificate must list at
+    least one host, so `name` is used if `hosts` is empty.
     """
     return issue_certificate(
         tenant.authority, node=NodeId(name), public_key=public_key, hosts=hosts or (name,), entropy=entropy, now=now
@@ -192,7 +193,7 @@ def certify(
 
 
 def new_client(tenant: Tenant, name: str, *, entropy: Entropy, now: WallTime) -> TlsIdentity:
-    """Generates a key and certificate for the officer's CLI or a region."""
+    """Generates a TLS client key and certificate for connecting to the HSM nodes as the administrator or a region."""
     private_key = new_private_key(entropy)
     certificate = certify(tenant, name, public_key_of_private(private_key), entropy=entropy, now=now)
     # With the links, a member that has missed a rotation completes the handshake, and can say so.
@@ -209,7 +210,7 @@ def certified_name(certificate: bytes) -> str:
 
 
 def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk, entropy: Entropy) -> None:
-    """Creates the tenant directory.
+    """Creates the administrator's directory, with the HSM cluster's CA certificate and its encrypted private key.
 
     Raises `SealError` if the passphrase's length is invalid, and `TenantMissing` if the directory is already in use.
     """
@@ -221,7 +222,11 @@ def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk,
 
 
 def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk, entropy: Entropy) -> None:
-    """Replaces `officer.sealed` atomically, and then `ca.pem`. Raises `SealError` if the passphrase is unsuitable."""
+    """Saves the HSM cluster's CA in the administrator's directory, `folder`.
+
+    First it atomically replaces `officer.sealed`, which holds the CA's private key encrypted under `passphrase`. Then
+    it writes the CA's certificate to `ca.pem`. Raises `SealError` if the passphrase's length is invalid.
+    """
     seal = new_passphrase_seal(passphrase, entropy=entropy)
     private_key = tenant.authority.private_key
     content = _Sealed(
@@ -239,7 +244,7 @@ def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk
 
 
 def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
-    """Writes `ca.pem` unless it is current."""
+    """Writes the tenant's CA certificate to `ca.pem` in `folder`, unless the file already holds that certificate."""
     if disk.read(folder / CA_NAME) != (content := to_pem(tenant.ca).encode()):
         disk.replace(folder / CA_NAME, content)
 
@@ -256,7 +261,7 @@ def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
 
 
 def copy_client_certificates(source: Path, target: Path, *, disk: Disk) -> None:
-    """Copies the certificates of issued clients from one tenant directory to another."""
+    """Copies the administrator's saved KMIP client certificates from the directory `source` to `target`."""
     for name in (name for name in disk.list(source / CLIENTS_NAME) if name.endswith(".pem")):
         disk.make_folder(target / CLIENTS_NAME)
         disk.replace(target / CLIENTS_NAME / name, disk.read(source / CLIENTS_NAME / name) or b"")
@@ -292,7 +297,10 @@ def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:
 
 
 def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
-    """Reads `members.json`, if it exists. Raises `TenantMissing` if it is malformed."""
+    """Reads the administrator's cache of the HSM nodes' addresses and audit log checkpoints, `members.json`.
+
+    Returns an empty cache if the file doesn't exist. Raises `TenantMissing` if it is malformed.
+    """
     content = disk.read(folder / MEMBERS_NAME)
     if content is None:
         return KnownCluster()

@@ -74,8 +74,8 @@ def rotates_itself(key: KeyRecord) -> bool:
 def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
     """Whether all of the key's replicas have reported that they have the new material of a pending rotation.
 
-    An operator can force a replica to become the primary, which may mark other regions as lost. Replicas in those
-    regions are ignored.
+    Regions marked as lost are ignored, so that they can't block the rotation. A region can get that mark when an
+    operator forces a replica to become the primary.
     """
     shared = key.multi_region
     if shared is None:

@@ -234,9 +234,14 @@ def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegio
     """Returns the multi-Region key, updated for a change in the list of regions that hold it.
 
     Three adjustments may apply. If this key was handing the role of primary to a replica that is now gone, this key
-    becomes the primary again. If a region has left the list, this key forgets the ids of material that was imported
-    only in other regions. If this key is in PendingReplicaDeletion, and its replicas have left the list without being
-    deleted, the key's own deletion is put on hold.
+    becomes the primary again.
+
+    If a region has left the list, this key forgets the ids of material that was imported only in other regions.
+    Otherwise the key could wait indefinitely for an import of material that only the departed region had.
+
+    If this key is in PendingReplicaDeletion, and its replicas have left the list without being deleted, the key's own
+    deletion is put on hold. Otherwise another region could start that deletion just by removing the replicas from the
+    list.
     """
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)

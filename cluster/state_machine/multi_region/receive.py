@@ -185,7 +185,7 @@ def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent |
 
 
 def _dropped(key: KeyRecord) -> dict[str, int]:
-    """Returns the other regions that were removed from the key, each with the id of its removal."""
+    """Maps each other region with which an operator stopped sharing this multi-Region key to that removal's id."""
     shared = shared_of(key)
     expelled = {} if shared.roster is None else shared.roster.expelled
     return {region: drop_id for region, drop_id in expelled.items() if region != shared.region}

@@ -266,7 +266,10 @@ def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, t
 
 
 def _certificates(records: MemberRecords, tenant: Path) -> list[ClientCertificate]:
-    """Returns the certificates known to the members or the tenant directory, sorted by client and issue time."""
+    """Returns the KMIP client certificates in the HSM nodes' `records` or in the administrator's directory, `tenant`.
+
+    They are sorted by client name and issue time.
+    """
     found = {each.serial: each for each in map(recorded_certificate, records.facts.values()) if each is not None}
     for path in (tenant / CLIENTS_NAME).glob("*.pem"):
         try:

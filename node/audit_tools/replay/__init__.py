@@ -1,7 +1,7 @@
 """Replays, in a restored region, the revocations that were made after its backup (docs/operate/restore-replay.md).
 
 - `writes`: reads the writes since the backup from the audit trail
-- `effects`: classifies each write of the catalogue, and turns its record into revocations
+- `effects`: classifies each API operation that writes, and turns its audit record into revocations
 - `plan`: drops the revocations that a later write undid
 
 `region confirm-restore` runs these. Nodes apply each revocation (`node/operations/handlers/replay/revocations.py`),

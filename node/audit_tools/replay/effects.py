@@ -137,7 +137,7 @@ def _delete_key(record: WriteRecord) -> Iterable[Step]:
 
 
 def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
-    """Returns the steps that repeat an audited CancelKeyDeletion after a restore: cancel, then disable the key.
+    """Returns the actions that repeat an audited CancelKeyDeletion after a restore: cancel, then disable the key.
 
     The original call left the key disabled, but the backup may have the key enabled.
     """
@@ -271,8 +271,9 @@ def _holder(record: WriteRecord, noun: str) -> str:
 def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = False) -> Steps:
     """Returns a function that converts the audit record of an IAM write into a revocation of this `kind`.
 
-    `noun` says whether the write is to a user, role, group or policy. `name`, if given, is the request parameter that
-    supplies the revocation's `name` field.
+    The revocation is repeated after a restore from a backup that predates the write. `noun` says whether the write is
+    to a user, role, group or policy. `name`, if given, is the request parameter that supplies the revocation's `name`
+    field.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -375,7 +376,7 @@ def _register_issuer(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_provider(record: WriteRecord) -> Iterable[Step]:
-    """Returns the steps to replay for the creation of an IAM OIDC provider.
+    """Returns the revocations to repeat after a restore for the audited creation of an IAM OIDC provider.
 
     That write can revoke access, because the provider's client ids replace the audiences that the account accepted
     before.
@@ -433,9 +434,9 @@ def _update_link(record: WriteRecord) -> Iterable[Step]:
 
 
 def _drop_replica(record: WriteRecord) -> Iterable[Step]:
-    """Returns a step for each region that the audited write removed from a multi-Region key.
+    """Returns the removals of regions from a multi-Region key in an audit record, to be repeated after a restore.
 
-    There can be several, if a linked region reported the removals.
+    One record can hold several removals, if they came in a replication message from another region.
     """
     regions = _text(record.parameters, "replicaRegion").split(",")
     drop_ids = dict(zip(regions, str(record.response.get("dropId", "")).split(","), strict=False))
@@ -443,9 +444,10 @@ def _drop_replica(record: WriteRecord) -> Iterable[Step]:
 
 
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:
-    """Returns the replay step for an audited write that added a region to a multi-Region key.
+    """Returns a marker for an audited write that added a region to a multi-Region key.
 
-    The step keeps an earlier removal of that region from being repeated after a restore.
+    After a restore, revocations made since the backup are repeated from the audit trail. The marker keeps an earlier
+    removal of the added region from being repeated.
     """
     try:
         return [step._replace(is_undo=True) for step in _drop_replica(record)]
@@ -454,9 +456,10 @@ def _admit_replica(record: WriteRecord) -> Iterable[Step]:
 
 
 def _replayed(record: WriteRecord) -> Iterable[Step]:
-    """Converts the audit record of a revocation that was replayed after an earlier restore to a step for this restore.
+    """Returns the revocation described by the audit record of a ReplayRevocation request.
 
-    The audit trail may have lost the record of the original revocation, so the earlier replay's record counts too.
+    That request repeated a revocation that an earlier restore from a backup had undone. The current restore must take
+    it into account too, because the audit trail may have lost the record of the original revocation.
     """
     asked = record.parameters
     try:

@@ -28,10 +28,11 @@ RECREATION: Final = Rule(
 
 
 def follow_recreations(entries: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the audited writes, adding replay steps to each CreateKey that recreates a deleted replica key.
+    """Yields the audited writes to replay after a restore, adding actions to those that recreated a deleted replica.
 
-    The steps cancel the old replica's deletion, apply the new one's policy and tags, and leave the key disabled.
-    `entries` must be in time order.
+    A recreated replica key has the id of the deleted one, which the restore has brought back. The added actions cancel
+    the old replica's deletion, apply the new one's policy and tags, and leave the key disabled. `entries` must be in
+    time order.
     """
     deleted: set[str] = set()
     recreated: set[str] = set()

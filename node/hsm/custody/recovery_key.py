@@ -57,7 +57,7 @@ def stored_recovery_key_id(lookup: Lookup) -> str:
 
 
 def last_backup_s(lookup: Lookup) -> int | None:
-    """Returns the time at which a member last sent a whole backup, in seconds since 1970."""
+    """Returns when any HSM node last finished sending a backup, in seconds since 1970, or None if none is recorded."""
     fact = lookup(FactKind.OBJECT, LAST_BACKUP)
     return None if fact is None else fact.version
 

@@ -50,7 +50,7 @@ class SnapshotSource:
         self._entropy = entropy
 
     async def take(self, *, id_prefix: bytes = b"") -> Snapshot:
-        """Begins a backup of this member's current records and its wrapped masking keys.
+        """Begins a backup of this HSM node's replicated records, and of the keys that wrap the key material in them.
 
         Raises `HsmRefusal` or `TokenError`.
         """

@@ -70,7 +70,10 @@ def _lacking(kept: ManagedObject) -> set[str]:
 
 
 def _from_content(kind: ObjectType, item: Item) -> dict[str, Item]:
-    """Derives attributes from the content. Skips content that is wrapped or in a client-specific format."""
+    """Computes KMIP attributes, such as length and digest, from an object's key, certificate or secret (`item`).
+
+    If `item` can't be parsed, for example because it is wrapped, the attributes that need parsing are left out.
+    """
     found: dict[str, Item] = {}
     with suppress(*_MALFORMED):
         if kind in GUESSABLE:

@@ -101,8 +101,8 @@ class TokenKeys:
     async def begin_deletion(self, owner: str, name: bytes) -> None:
         """Deletes a key from the tokens of all reachable cluster members.
 
-        Unlike `delete`, this method doesn't check how many members stored the deletion. The caller must make the
-        deletion durable afterwards.
+        Unlike `delete`, this method succeeds even if too few members have stored the deletion for it to be durable. The
+        caller must ensure that enough members have stored it before reporting success.
         """
         try:
             await self.delete(owner, name)

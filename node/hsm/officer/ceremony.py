@@ -187,7 +187,10 @@ async def renew_member(
 
 
 def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) -> Fact:
-    """Returns the member's record, or a new version of it if its address has changed. Raises `OfficerFailed`."""
+    """Returns this HSM node's signed membership record, or a new version if its configured address has changed.
+
+    Raises `OfficerFailed` if `officer` has no record of the node, or the node has been removed.
+    """
     known = officer.member_records.get(config.node)
     if known is None:
         raise OfficerFailed(f"{config.node} has missed a rotation: start another member first")
@@ -250,7 +253,7 @@ def locked(config: HsmConfig, environment: Environment) -> Iterator[None]:
 
 
 def begin_member(config: HsmConfig, tenant: Tenant, environment: Environment) -> tuple[Seal, HsmSecrets]:
-    """Creates a new HSM node's secrets, such as its TLS key, and the seal that encrypts them on disk.
+    """Creates a new HSM node's secrets, such as its TLS key, and the key (`Seal`) that encrypts them on disk.
 
     If the node already has secrets, it loads those instead, and returns them with a new TLS certificate. Raises
     `OfficerFailed` or `SealError`.

@@ -1,4 +1,4 @@
-"""The officer's copy of the signed records that one member has, and comparisons between such copies."""
+"""Holds and compares the replicated records (keys, users, members) that the administrator reads from HSM nodes."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -45,7 +45,7 @@ _NOUNS: Final = {
 
 
 class MemberRecords:
-    """A copy of one member's records, or the merged records of several members."""
+    """A copy of one HSM node's replicated records (keys, users, members), or the merged records of several nodes."""
 
     def __init__(self, records: Iterable[Fact] = ()) -> None:
         self.facts: dict[RecordId, Fact] = {}

@@ -99,8 +99,9 @@ def merge_backups(
     from (`are_chosen`). If the cluster was restored before, backups from before that restore are always skipped,
     because they could delete a recovered key again.
 
-    Raises `BackupInvalid` if a key or revocation exists only in a skipped backup. There is one exception, which applies
-    only if `are_chosen` is false: the backup's node was removed with an order to destroy its keys.
+    Raises `BackupInvalid` if a key or revocation exists only in a skipped backup. Unless `are_chosen` is true, this
+    check ignores the backup of a node that was told to destroy its keys on removal: the administrator has already given
+    up that node's data.
     """
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]

@@ -56,12 +56,13 @@ def adoption(
     `records` holds the administrator's records, such as the member list, signed by the new CA. These replace the
     records that the old CA signed.
 
-    Some local records are quarantined (*set aside*) until the administrator reviews them. This applies to membership
-    changes missing from the new member list, and to records signed by unlisted members. If this member missed the
-    rotation, it also applies to every record that the peer `source` lacks.
+    Some local records are taken out of use (*set aside*) until the administrator reviews them, because they may come
+    from an attacker with the old CA's key. These are membership changes missing from the new member list, and records
+    signed by unlisted members. If this member missed the rotation, they also include every record missing from
+    `source`, the peer that reported the rotation.
 
-    A quarantined record may have overwritten a version that restricted access. So the update also stores the peer's
-    version of such a record. Raises `RecordRefused`.
+    A record that is set aside may have overwritten a version that restricted access. To keep that restriction, the
+    update also stores the peer's version of the record. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -132,7 +133,7 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether a record must be quarantined after a CA rotation, because it may come from an attacker with the old CA.
+    """Whether a record must be taken out of use after a CA rotation, as an attacker with the old CA may be its source.
 
     A record is suspect if two conditions hold: this HSM node missed the rotation, and the peer `source` has no
     identical record. `source` is the peer that reported the rotation.
@@ -155,8 +156,8 @@ def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
     """Checks the peer that has reported a CA rotation. Raises `RecordRefused` if the peer is no longer a member.
 
-    A node that missed a rotation quarantines every record that the reporting peer lacks. If a removed node could report
-    the rotation, that node could choose which records survive.
+    An HSM node that missed a rotation stops using each of its replicated records that the reporting peer lacks. So if a
+    removed node could report the rotation, it could choose which records stay in effect.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)

@@ -64,7 +64,7 @@ class _Table(IntEnum):
 
 
 class LocalKeyState(Struct, frozen=True, array_like=True):
-    """This node's local, unreplicated state for a key material."""
+    """This HSM node's unreplicated data on a key version: its AES-GCM encryption quota, and the AZs with a copy."""
 
     left: int
     """Remaining encryption budget on this node, excluding reserved blocks."""
@@ -182,10 +182,11 @@ class RecordStore:
     # Writes.
 
     def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
-        """Returns `change`, extended to delete the quarantined records that it makes obsolete.
+        """Returns the database update `change`, extended to drop records that no longer need a manual review.
 
-        After a CA rotation, suspect records are quarantined (set aside) for the officer to review. Such a record needs
-        no review once `change` stores the same record, a newer version of it, or its deletion.
+        After a CA rotation, records that may come from an attacker with the old CA's key are moved to a separate table
+        ("set aside") for review. A record there needs no review once `change` stores the same record, a newer version
+        of it, or its deletion.
         """
         if not (change.set_aside or (change.records and self.set_aside)):
             return change

@@ -60,14 +60,18 @@ def public_der(key: PublicKey) -> bytes:
 
 
 def pairwise_test(key_type: KeyType, digest: bytes = _TEST_DIGEST) -> Operation:
-    """Returns an operation that signs a 32-byte digest, and whose result `passes_pairwise_test` verifies."""
+    """Returns the signing operation for a pairwise consistency test, which shows that a key pair's halves match.
+
+    Run the operation with the private key, and pass the signature to `passes_pairwise_test`. `digest` must have the
+    length of a SHA-256 hash.
+    """
     if key_type.is_rsa:
         return Operation(Mechanism.RSA_PKCS1, DIGEST_INFO_PREFIXES[Hash.SHA256] + digest)
     return Operation(Mechanism.ECDSA, digest)
 
 
 def passes_pairwise_test(key: PublicKey, signature: bytes, digest: bytes = _TEST_DIGEST) -> bool:
-    """Whether the result of `pairwise_test` came from this key's private half."""
+    """Whether `signature` over `digest` verifies under `key`, which shows that the signer has the private key."""
     prehashed = Prehashed(hashes.SHA256())
     try:
         if isinstance(key, rsa.RSAPublicKey):

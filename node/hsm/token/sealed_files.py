@@ -1,4 +1,7 @@
-"""The software token's files, sealed under its secret as in `seals/sealing.py` and replaced atomically."""
+"""Stores the software token's files, encrypted and authenticated ("sealed") under the token's secret.
+
+Files are replaced atomically. `seals/sealing.py` defines their format.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +18,10 @@ T = TypeVar("T")
 
 
 class SealedFiles:
-    """Reads and writes sealed files. All methods except `run` block, so call them inside `run`."""
+    """Reads and writes a software token's files, which are encrypted and authenticated under the token's secret.
+
+    All methods except `run` block on the disk, so call them from a function that is passed to `run`.
+    """
 
     def __init__(self, secret: bytes, *, disk: Disk, entropy: Entropy) -> None:
         self.disk = disk

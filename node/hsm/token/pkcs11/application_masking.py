@@ -4,8 +4,7 @@ A masking key's value can't be read, so the key is identified by a check value c
 result of wrapping a constant key under the masking key. The masking key's CKA_ID holds the witness, followed by an HMAC
 which shows that this node stored the key (`objects.py`).
 
-Custom key stores have a separate masking key, which is identified by unwrapping an AES test key. The masking keys in
-this module can't unwrap that test key.
+The keys of KMS custom key stores are wrapped under a separate masking key, which this module doesn't manage.
 """
 
 import hmac
@@ -73,10 +72,10 @@ class ApplicationMaskingKeys:
         return keys[family]
 
     def newest_first(self, family: Family) -> Iterator[int]:
-        """Yields the handles of the masking keys that wrap keys of this family, from the latest rotation to the first.
+        """Yields the handles of the masking (key-wrapping) keys for one key family, such as RSA, newest first.
 
-        Several worker processes share the token. The result is sure to be complete only in the worker that stores the
-        masking keys.
+        Several worker processes share the token, and one of them stores new masking keys. In the other workers, the
+        result may lack a newly stored key.
         """
         for generation in self._generations(family):
             if keys := self.complete_set(MaskingKeyId(generation, family.purpose)):

@@ -1,4 +1,4 @@
-"""Translates operations with application keys into PKCS #11 mechanisms and calls."""
+"""Translates operations with crypto users' keys, such as signing and decrypting, into PKCS #11 calls."""
 
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -15,7 +15,10 @@ from keycluster.node.hsm.token.pkcs11.structures import Mechanisms
 
 
 def operate(token: OpenToken, key_type: KeyType, key: int, operation: Operation) -> bytes:
-    """Performs an operation that has passed `check_operation`. Raises `Pkcs11Error` or `TokenError`."""
+    """Performs a cryptographic operation, such as signing, with the PKCS #11 key handle `key`. Returns the output.
+
+    The caller must have validated `operation` with `check_operation`. Raises `Pkcs11Error` or `TokenError`.
+    """
     return _OPERATIONS[operation.mechanism](token, size_of(key_type), key, operation)
 
 

@@ -1,4 +1,4 @@
-"""Performs operations with application keys, in a worker process."""
+"""Signs, encrypts, decrypts and derives with crypto users' keys, in the process that loads the PKCS #11 module."""
 
 from collections.abc import Iterable
 from typing import Final

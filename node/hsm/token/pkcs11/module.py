@@ -159,7 +159,7 @@ class Module:
         self._call["C_InitToken"](slot, officer_pin, len(officer_pin), padded)
 
     def init_pin(self, session: int, pin: bytes) -> None:
-        """Sets the user's PIN. The officer must be logged in."""
+        """Sets the user's PIN with C_InitPIN. The token's security officer (SO) must be logged in."""
         self._call["C_InitPIN"](session, pin, len(pin))
 
     def open_session(self, slot: int) -> int:

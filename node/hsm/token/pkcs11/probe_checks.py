@@ -92,7 +92,7 @@ class Checks:
     """Tests a PKCS #11 module's features, with one method per feature. All test keys are temporary session objects."""
 
     def __init__(self, call: Probe) -> None:
-        """Logs in as the user. Raises `TokenFailed`."""
+        """Loads the PKCS #11 module to test, and logs in to its token with the user PIN. Raises `TokenFailed`."""
         self._module = module = Module(call.module)
         if not module.token_info(find_slot(module, call.label)).flags & TokenFlag.USER_PIN_INITIALIZED:
             raise TokenFailed("the token has no user PIN: set one with the vendor's tool")
@@ -106,7 +106,10 @@ class Checks:
         self._module.close_all_sessions(self._token.slot)
 
     def problem(self, check: str) -> str:
-        """Runs the named method. Returns "" or the reason why it failed. Raises `PinRefused`."""
+        """Runs the feature test whose method name is `check`. Returns "" if it passes, or else the reason.
+
+        Raises `PinRefused` if the token rejects a PIN.
+        """
         try:
             getattr(self, check)()
         except PinRefused:
@@ -319,7 +322,10 @@ class Checks:
         return self._module.unwrap_key(session, wrapped, template, under=under, mechanism=Mechanisms.AES_KEY_WRAP)
 
     def _application_key(self, key_type: KeyType) -> tuple[int, bytes]:
-        """Generates, wraps, unwraps and verifies a key, as a cluster does. Returns its handle and public key."""
+        """Returns the handle and public key of a test key of this type, which is created on first use.
+
+        The key is generated, wrapped, unwrapped and verified in the same way as a crypto user's key in an HSM cluster.
+        """
         if key_type not in self._keys:
             under = self._key(_WRAPPING_KEY)
             masked = self._admin.generate(key_type, under=under)

@@ -36,7 +36,11 @@ class TokenFiles:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """Holds the login lock for the block, after backing up or restoring the token file. Reentrant."""
+        """Holds the file lock that serialises logins to SoftHSM, for the duration of the block. Reentrant.
+
+        A login rewrites the token's file, and leaves it empty if the process is killed. So before the block runs, the
+        file is backed up, or restored from its backup if it is empty.
+        """
         if self._folder is None:
             yield
             return

@@ -77,7 +77,8 @@ class WorkerPool:
     def __init__(self, opening: Open, *, variables: Mapping[str, str], count: int, batches: bool) -> None:
         """Creates the pool, without starting its workers.
 
-        `batches` lets a worker take several calls together. Key administration calls are slow and run singly.
+        If `batches` is true, a worker may take several queued calls in one batch. Pass false for a pool that runs slow
+        calls, such as key generation.
         """
         self._opening = opening
         self._variables = variables
