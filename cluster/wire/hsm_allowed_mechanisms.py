@@ -1,4 +1,4 @@
-"""CKA_ALLOWED_MECHANISMS: the PKCS #11 mechanisms of application keys, and the operations that each stands for.
+"""Maps the PKCS #11 mechanisms in a key's CKA_ALLOWED_MECHANISMS to the HSM operations that they permit.
 
 The client's PKCS #11 library hashes and pads the input, so an HSM node sees only the raw operation, not the mechanism.
 For a mechanism that hashes, the node checks that the input is a digest of that hash function. It can't tell CKM_AES_CBC

@@ -196,10 +196,11 @@ class SharedCertificate(Struct, frozen=True, array_like=True):
 
 
 class SharedNames(Struct, frozen=True, array_like=True):
-    """The PKCS #11 labels and id under which a shared key appears to the crypto user who was given access.
+    """The PKCS #11 labels and id under which a crypto user (the recipient) sees a key that another user has shared.
 
-    If another of that user's objects has the same label or id, the shared key can lose the conflicting value. The
-    shared key never gains a new label or id. These values are recorded from version 3 of the HSM link protocol on.
+    They are chosen when the key is shared, so that the owner can't later relabel the key to pose as one of the
+    recipient's keys. If the recipient creates an object with the same label or id, the shared key loses that label or
+    id. HSM nodes store these values from version 3 of their protocol on.
     """
 
     since: int

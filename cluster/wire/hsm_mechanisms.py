@@ -1,4 +1,7 @@
-"""The key types and mechanisms of application keys, shared by clients, HSM nodes and tokens."""
+"""The key types and algorithms (mechanisms) that an HSM cluster offers to its crypto users.
+
+Clients, HSM nodes and tokens share these definitions.
+"""
 
 from enum import IntFlag, StrEnum
 from typing import Annotated, Final

@@ -65,7 +65,7 @@ class ReadStatus(HsmRequest, frozen=True, gc=False):
 
 
 class MemberStatus(HsmMessage, frozen=True, gc=False):
-    """A member's status, as seen by the responding member."""
+    """One entry in an HSM node's status report: a member of the cluster, and whether the reporting node reaches it."""
 
     node: NodeId
     az: str

@@ -23,7 +23,10 @@ The store may be lost together with the voters, and must not delay the recovery 
 
 
 class ArchiveNotChecked(Exception):
-    """The archive couldn't show whether the surviving node lacks any writes. The message says why."""
+    """The region's continuous backup (archive) couldn't be compared with a node's Raft log. The message says why.
+
+    After the loss of a quorum, that comparison shows whether the surviving node lacks any archived writes.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,8 +62,10 @@ log = structlog.get_logger(__name__)
 class LogSource:
     """Gives the archiver access to this node's Raft log, and to the hash of the state at a log index.
 
-    It also provides two log indexes. `purge_upto` gives the index up to which the node wants to compact its log.
-    `diverged_upto` gives the index at which the nodes' state hashes last stopped disagreeing.
+    `purge_upto` returns the index up to which the node wants to compact its log.
+
+    Nodes compare their state hashes to detect a corrupt replica. `diverged_upto` returns the index at which the latest
+    mismatch was resolved, or None. A snapshot archived before that index may have come from the corrupt replica.
     """
 
     log: LogStore
@@ -91,7 +93,11 @@ class SegmentWriter:
         entropy: Entropy,
         on_fault: Callable[[], None],
     ) -> None:
-        """Creates the writer, which calls `on_fault` if this node can't continue the archive from its recorded end."""
+        """Creates the writer.
+
+        `on_fault` is called if this node can't append to the archive without a gap, for example because it no longer
+        has the Raft log entries that follow the last archived one.
+        """
         self._destination = destination
         self._source = source
         self._consensus = consensus
@@ -211,8 +217,8 @@ class SegmentWriter:
     async def _is_settled(self) -> bool:
         """Waits until all serving nodes have applied the Raft log as far as this node has.
 
-        All of them then know of the latest recorded upload to the archive. Returns False after a timeout, or if this
-        node isn't currently allowed to serve requests.
+        Each upload to the archive is recorded in that log, so those nodes then know of every upload that this node
+        knows of. Returns False after a timeout, or if this node isn't currently allowed to serve requests.
         """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)

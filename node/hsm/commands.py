@@ -280,7 +280,7 @@ class CommandHandler:
         return await self._logged(responses)
 
     async def use_keys(self, client: ClientSession, requests: Sequence[UseKey]) -> list[HsmMessage | HsmRefusal]:
-        """Executes a batch of operations with application keys. Returns the responses once they are logged."""
+        """Executes a batch of operations with a crypto user's keys. Returns the responses once they are logged."""
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
         responses: list[HsmMessage | HsmRefusal]

@@ -55,9 +55,10 @@ class Open(Struct, frozen=True, array_like=True, tag=1):
 
 
 class Report(Struct, frozen=True, array_like=True, tag=2):
-    """A message in which a region tells a linked one its addresses and replicated accounts, as of its log `index`.
+    """A message in which a region tells a linked region its addresses, and the accounts whose keys it replicates.
 
-    `incarnation` is a number that tells a restored copy of the sending region from the original.
+    `index` is the sender's Raft log index at which these values were read. `incarnation` is a number that distinguishes
+    a restored copy of the sending region from the original.
     """
 
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
@@ -92,7 +93,7 @@ class SignatureInvalid(MessageRejected):
 
 
 class Session:
-    """Signs and verifies the messages of one connection. It does no I/O."""
+    """Signs and verifies the messages of one connection between two regions. It does no I/O."""
 
     def __init__(
         self, link: OpenLink, side: Side, *, hello: LinkHello, challenge: Challenge, certificate_sha256: bytes
@@ -139,7 +140,7 @@ class Session:
 
 
 class FrameReader:
-    """Reads the frames of a connection on which the two sides take turns."""
+    """Reads messages (frames) from another region, which must wait for a response before it sends the next one."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream

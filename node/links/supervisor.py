@@ -75,9 +75,9 @@ class RegionLinks:
         consensus.watch_leader(self._watcher.ring)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps a task running for each open link while this node leads.
+        """Runs a key replication task for each usable link to another region, while this node is the Raft leader.
 
-        A task is restarted if its link's record changes.
+        A task is restarted if its link's stored settings or state change.
         """
         running: dict[LinkRecord, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:

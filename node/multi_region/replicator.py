@@ -246,11 +246,11 @@ class KeyReplicator:
             after = listed.next
 
     def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
-        """Whether `region` has a copy of this multi-Region key that this region has forgotten, as after a restore.
+        """Whether `region` has a copy of this multi-Region key that the local region has no record of.
 
-        As proof, `region` must have presented the right `lineage`, a random id that only holders of the key know. The
-        proof is needed because a true result makes this region send the key's state, which includes that id. Without
-        the proof, a region that never had the key could learn and use the id to pose as a forgotten replica.
+        That happens if the local region was restored from a backup older than the copy. To prove that it has a copy,
+        `region` must present the key's `lineage`, a random id that only the key's regions know. Otherwise any linked
+        region could claim to be a replica, and would be sent the key's state.
         """
         view = self._consensus.view
         key = load_key(view, key_id)
@@ -282,10 +282,10 @@ class KeyReplicator:
                     keys.remove(key)
 
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
-        """Returns the ids of the key material versions that a request to the linked region would list as already held.
+        """Returns the ids of a multi-Region key's material versions that this region reports as already held.
 
-        The caller compares this set before and after fetching material. If the set is unchanged, another request would
-        fetch nothing new, so the caller can stop.
+        Each request to the other region lists these ids, so that only missing material is sent back. If an exchange
+        leaves the set unchanged, repeating the request would fetch nothing new.
         """
         return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)
 

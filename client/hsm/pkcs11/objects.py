@@ -310,9 +310,10 @@ class ObjectTable:
 
 
 def _handle(info: ObjectInfo) -> int:
-    """Derives an object's PKCS #11 handle from 56 bits of its unique name in the HSMs.
+    """Derives an object's PKCS #11 handle from its unique name in the HSMs, so that all processes get the same handle.
 
-    The handle is even, which leaves handle + 1 for the public key of a key pair.
+    Only the name's last 7 bytes are used, to fit a 64-bit handle together with two flag bits. One flag marks objects
+    that are stored in the HSMs. The other, the lowest bit, is left clear: handle + 1 is a key pair's public key.
     """
     return _TOKEN_HANDLE | int.from_bytes(info.name[-7:]) << 1
 

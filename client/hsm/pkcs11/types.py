@@ -1,4 +1,4 @@
-"""Attribute values, templates and the library's error."""
+"""Types shared across the PKCS #11 library: attribute values, attribute templates and the exception `Pkcs11Error`."""
 
 from collections.abc import Generator
 from typing import TypeAlias, TypeVar

@@ -152,7 +152,7 @@ def load_link(state: StateReader, region: str) -> LinkRecord | None:
 
 
 def load_links(state: StateReader) -> list[LinkRecord]:
-    """Returns all links, in order of region name."""
+    """Returns this region's replication links to other regions, sorted by the other region's name."""
     return [decode_record(row, LinkRecord) for _, row in state.scan(Table.LINKS, limit=LINKS_MAX)]
 
 

@@ -133,10 +133,10 @@ def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
 
 
 def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary key with a note that tells its replicas to erase `material`, which is awaiting a rotation.
+    """Returns the primary key with an instruction for its replicas to erase a pending rotation's `material`.
 
-    The key is returned unchanged while this region catches up after a restore from a backup. The rotation may have
-    completed after that backup, so the replicas may need the material to decrypt data.
+    The key is returned unchanged while this region catches up after a restore from a backup. A rotation that looks
+    pending here may have completed after that backup, and the replicas would then need the material to decrypt data.
     """
     pending = shared_of(key).config.pending
     # M8. Otherwise: A rotates to imported material, and is restored from before that. A caller deletes the material as
@@ -188,11 +188,10 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 
 
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
-    """Returns the multi-Region key with its resolved disputes removed.
+    """Returns the multi-Region key without its records of resolved disagreements about which regions hold the key.
 
-    A dispute records a disagreement about some region X: the local region excludes X from the key, but a third region
-    still shares the key with X. The dispute is resolved when X is added again, or leaves the key other than by an
-    operator's removal.
+    A disagreement (dispute) is recorded if the local region excludes region X from the key, but a third region still
+    shares the key with X. It is resolved once X is added again, or has left the key without being forced out.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:

@@ -176,8 +176,8 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Writes a backup of the HSM cluster to a file.
 
-    Returns exit status 1 if the file may be incomplete. That is the case if any member failed to respond, or if any
-    member holds updates that were quarantined because the member missed a CA rotation.
+    Returns exit status 1 if the file may be incomplete. That is the case if a member didn't respond, or if a member
+    that missed a CA rotation is holding updates back until the administrator has reviewed them.
     """
     with new_backup_file(options.out) as file:
         session = OfficerSession(options)

@@ -1,4 +1,4 @@
-"""`keycluster hsm rotate`: replaces the tenant's CA, the masking keys and the recovery key."""
+"""`keycluster hsm rotate`: replaces an HSM cluster's CA, key-wrapping keys and backup encryption key."""
 
 import argparse
 import os
@@ -63,9 +63,9 @@ UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds ou
 def rotate(options: argparse.Namespace, output: Output) -> int:
     """Replaces the HSM cluster's CA, key-wrapping (masking) keys and backup (recovery) key, or resumes doing so.
 
-    Returns exit status 1 in three cases. A member still lacks its new certificate or masking keys. Or a removed member
-    may have received the new masking keys before its removal. Or a member missed the rotation, and holds quarantined
-    updates that the administrator must review.
+    Returns exit status 1 if a member still lacks its new certificate or masking keys, or if a removed member may have
+    received the new masking keys. The status is also 1 if a member missed the rotation, and accepted updates under the
+    old CA that the administrator must now review.
     """
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)

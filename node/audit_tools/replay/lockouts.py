@@ -282,9 +282,9 @@ class _History:
         return self._parties.setdefault(known, Party(kind, account, name))
 
     def _subject(self, write: Write) -> Party | None:
-        """Returns the user, role or group that the write names.
+        """Returns the IAM user, role or group that an audited write applies to, or None.
 
-        If it changes a group's membership, that is the user.
+        If the write names both a user and a group, as AddUserToGroup does, the user is returned.
         """
         record = write.record
         for kind in _HOLDERS:
@@ -328,10 +328,10 @@ class _History:
 
 
 def _sets_containing(party: Party) -> tuple[_Way, ...]:
-    """Returns the sets of principals to which `party`, a principal that may lose access after a restore, can belong.
+    """Returns the wildcards that match the principal `party`: "any principal" and, unless it is a role, "any user".
 
-    One set is all principals of the party's account. Unless the party is a role, another set is all users of that
-    account. A revocation that names no individual is looked up under these sets.
+    The audit trail doesn't always show whose access a revocation removed. Those revocations are indexed under a
+    wildcard, so the result is used to look up the ones that may affect `party`.
     """
     return (_Way.ANY_PRINCIPAL,) if party.kind == "role" else (_Way.ANY_PRINCIPAL, _Way.ANY_USER)
 

@@ -248,10 +248,11 @@ def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
 
 
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
-    """Returns a step for each KMS key that this audited write may leave without an administrator after a restore.
+    """Lists the KMS keys that this audited write may leave without an administrator after a restore from a backup.
 
-    The step checks that the key's policy still lets somebody administer the key. The step is returned even if the
-    operator has chosen not to repeat the write.
+    Each key is returned as a `Step`, a request to the restored region, with which the caller checks that the key's
+    policy still lets somebody administer the key. Keys are listed even if the operator has chosen not to repeat the
+    write.
     """
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
@@ -297,8 +298,9 @@ def _link_tasks(writes: Sequence[Write]) -> None:
 def _inherited(joining: Task, of_group: Task) -> Task:
     """Returns a task that copies the Deny statements of a group's policy to a user who joined the group.
 
-    It is needed if the group was created after the backup, and so doesn't exist in the restored region. `joining` is
-    the task for the user's joining, and `of_group` the task for the group's policy.
+    A group that was created after a backup doesn't exist once that backup is restored, so its denials must be put on
+    the user directly. `joining` is the task that adds the user to the group, and `of_group` the task that sets the
+    group's policy.
     """
     step = of_group.step._replace(kind=Revocation.COPY_POLICY_DENIALS, target=joining.step.target)
     return Task(step, joining.event_id, joining.status if of_group.status is Status.TO_REPLAY else Status.UNSIGNED)
@@ -314,7 +316,8 @@ def _is_part_of_restore(record: WriteRecord, restore_time: datetime) -> bool:
 def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
     """Groups audit records by the write that they describe, since one write can have several records.
 
-    The event id alone doesn't identify a write, because in the older region version 2 a caller can reuse one.
+    The event id alone doesn't identify a write, because older releases let a caller reuse an id. So the operation,
+    time, key and resulting revocations must match too.
     """
     writes: dict[tuple[object, ...], Write] = {}
     for record in records:

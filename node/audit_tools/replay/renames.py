@@ -179,8 +179,8 @@ class _History:
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
         """Whether a revocation that is repeated after a restore can identify this user, role or group unambiguously.
 
-        The result is false only for a user that meets three conditions. The user's unique id is unknown, the replay
-        will keep the user, and another user may take over the name.
+        If a user's unique id is unknown, the revocation must refer to the user by name. That is ambiguous if a rename,
+        which is repeated too, may give the name to another user. Roles, groups and deleted users always pass.
         """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
@@ -256,7 +256,7 @@ def _names(step: Step) -> list[_Name]:
 
 
 def _principals(step: Step) -> list[_Name]:
-    """Returns the users and roles that the step's key policy or trust policy names."""
+    """Returns the users and roles named in the key policy or trust policy that the revocation `step` writes, if any."""
     arns: dict[str, str] = {}
     if step.value is not None and step.kind in WITH_PRINCIPALS:
         with_renamed_principals(step.value, lambda arn: arns.setdefault(arn, arn))

@@ -1,4 +1,4 @@
-"""Application keys and the crypto users that own them (docs/hsm/applications.md).
+"""Crypto users and their keys, which applications use directly instead of through KMS (docs/hsm/applications.md).
 
 keys.py          the operations on keys and certificates (`node/hsm/state/objects.py`), with ownership checks and limits
 checks.py        validates an operation's input before it reaches the token

@@ -1,4 +1,7 @@
-"""Validates requests for application keys, so that every kind of token gives the same error and gets no bad input."""
+"""Validates requests to create or use a crypto user's key, before they reach the HSM's token.
+
+Invalid input therefore causes the same error whichever kind of token the node uses.
+"""
 
 from collections.abc import Sequence
 from typing import Final

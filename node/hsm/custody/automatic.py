@@ -144,9 +144,10 @@ class AutomaticBackups:
         )
 
     def _current(self) -> _Series:
-        """Returns the state of this HSM node's automatic backups, after resetting it if the settings have changed.
+        """Returns the progress of this HSM node's automatic backups, which is reset if their settings have changed.
 
-        As a side effect, if backups are failing or overdue, keys no longer count as covered by an automatic backup.
+        If the backups are failing or their check is overdue, this also clears the node's list of automatically
+        backed-up keys, so that its status doesn't rely on backups that may be gone.
         """
         if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
             self._series = _Series(record)

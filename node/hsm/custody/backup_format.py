@@ -4,7 +4,7 @@
 
 The first chunk holds the masking keys as the token wrapped them, and the others hold signed records. A member encrypts
 the chunks, so the officer who fetches a backup can't remove records from it, not even with the CA's key. The member's
-signature lets anybody check the file without the shares.
+signature lets anybody check the file without decrypting it.
 """
 
 import hashlib
@@ -129,7 +129,11 @@ def new_header(
 def write_backup(
     header: BackupHeader, records: Sequence[Fact], *, masking_keys: bytes, file_key: bytes, private_key: bytes
 ) -> Iterator[bytes]:
-    """Yields the file in parts. `private_key` is the member's identity key."""
+    """Yields the bytes of an HSM cluster's backup file, in parts.
+
+    `records` and the already wrapped `masking_keys` are encrypted with `file_key`. The file is signed with
+    `private_key`, the identity key of the HSM node that writes it.
+    """
     encoded = msgspec.msgpack.encode(header)
     cipher, aad, digest = AESGCM(file_key), hashlib.sha256(encoded).digest(), hashlib.sha256()
 

@@ -51,7 +51,7 @@ MATERIAL_S_MAX: Final = 45.0
 
 
 class CustodyCommands:
-    """Handles backups and the quorum's settings. All handlers may raise `HsmRefusal` or `TokenError`."""
+    """Handles requests about backups and M-of-N approval. All handlers may raise `HsmRefusal` or `TokenError`."""
 
     def __init__(
         self,

@@ -101,7 +101,10 @@ def with_dates(call: Call, attributes: tuple[Attribute, ...]) -> tuple[Attribute
 async def _keep(
     call: Call, kind: ObjectType, item: Item, attributes: tuple[Attribute, ...], *, is_generated: bool
 ) -> None:
-    """Stores a new object under a new identifier, and sets the ID Placeholder for the rest of the batch."""
+    """Stores a new KMIP object, or reuses the matching object that an earlier, failed attempt left behind.
+
+    The object's identifier becomes KMIP's ID Placeholder: the default target of later operations in the same request.
+    """
     attributes = with_inherent(kind, item, with_dates(call, attributes))
     keeper, owner = call.keeper, call.client.owner
     call.uid = keeper.new_uid()

@@ -82,7 +82,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
 
     @property
     def token_key(self) -> bytes:
-        """The name of the HSM-resident key that this KMIP object stands for, or b"" for any other object."""
+        """The name of this KMIP object's key inside the HSM tokens, or b"" if the object has no key stored there."""
         sealed = SEALED.decode(self.sealed) if self.sealed else None
         return b"" if sealed is None or sealed.data_key else sealed.content
 
@@ -123,8 +123,9 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
         """Returns a copy of the object with new attributes, and with `now_s` as its Last Change Date.
 
-        If the object was already activated and `now_s` is before its Activation Date, the Activation Date is used
-        instead.
+        If the object is already activated, its Last Change Date is never set earlier than its Activation Date. `state`
+        compares those two dates, so an update on a node with a slow clock would otherwise make the object Pre-Active
+        again.
         """
         if (activated_s := self.number(Name.ACTIVATION_DATE)) is not None and activated_s <= self.changed_s:
             now_s = max(now_s, activated_s)

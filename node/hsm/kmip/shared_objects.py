@@ -238,7 +238,7 @@ class SharedObjects:
     # The index.
 
     async def find(self, mark: str) -> list[str]:
-        """Returns the identifiers of all objects with this index term."""
+        """Returns the ids of the KMIP objects that the search index lists under the term `mark`, such as an owner."""
         await self._catch_up()
         return list(self._uids.get(mark, ()))
 

@@ -1,4 +1,4 @@
-"""The officer's side of backups: reads and sets the recovery key, and fetches a backup from a member."""
+"""The administrator's client for HSM backups: manages the key that encrypts them, and downloads them from a node."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Finds partitions and wrong clocks, from the statuses that the members give the officer."""
+"""Detects network partitions and clock skew in an HSM cluster, from the statuses that its nodes report."""
 
 from collections.abc import Mapping
 from typing import Final

@@ -165,17 +165,17 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
-    """Returns the rotation status of each responding HSM node that holds quarantined (set aside) updates.
+    """Returns the CA rotation status of each responding HSM node that has updates awaiting the administrator's review.
 
-    After a CA rotation, a node quarantines suspect updates that it accepted under the old CA. The administrator must
-    review those updates.
+    A node accepted these updates under the old CA, whose key may have been stolen. It took them out of effect (set them
+    aside) after the rotation.
     """
     states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
     return {node: state for node, state in states.received.items() if state.set_aside}
 
 
 async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCertificate, ...]:
-    """Returns the recorded client certificates that aren't revoked or expired, by name."""
+    """Returns the client certificates known to the HSM cluster that are neither revoked nor expired, sorted by name."""
     (records, _), chain = await officer.records(), officer.tenant.chain
 
     def is_valid(certificate: ClientCertificate) -> bool:
@@ -221,7 +221,10 @@ async def begin_rotation(
     save: Save,
     environment: Environment,
 ) -> None:
-    """Has the cluster switch to a new CA and recovery key. Afterwards `officer` has the new CA."""
+    """Switches the HSM cluster to a new CA, and to a new key for encrypting its backups (the recovery key).
+
+    On success, the administrator's client `officer` uses the new CA too.
+    """
     old, now = officer.tenant, environment.clock.wall()
     authority, link_certificate = renew_authority(
         old.authority, new_key=True, entropy=environment.entropy, now=now, path_length=CA_PATH_LENGTH
@@ -394,10 +397,10 @@ async def continue_rotation(
 
 
 async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:
-    """Tells the HSM node `node` to keep or destroy its quarantined (set aside) keys.
+    """Tells the HSM node `node` to keep or destroy the keys that it stopped serving (set aside) after a CA rotation.
 
-    A node that missed a CA rotation quarantines the keys that its peers lack, because an attacker with the old CA could
-    have created those keys.
+    A node that missed a rotation stops serving the keys that its peers lack, because an attacker with the old CA's key
+    could have created them.
     """
     member = next((member for member in officer.members if member.node == node), None)
     if member is None:

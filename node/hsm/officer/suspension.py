@@ -77,13 +77,11 @@ def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]
 
 
 def _subject(record: Fact) -> Fact:
-    """Returns `record` in the form in which a report of differences between two HSM nodes should list it.
+    """Relabels a revocation's record with the kind and name of the key or user that it affects, for use in a report.
 
-    Most records are returned unchanged. A restriction record, which revokes some access, is relabelled with the kind
-    and name of the record that it restricts. The report then names the affected key or user.
-
-    Restrictions are reported because they can be the only sign that a node has missed a revocation. That node may even
-    have a higher version of the restricted record.
+    Any other record is returned unchanged. The report lists the updates that one HSM node has and another lacks.
+    Revocations are stored in separate records, so a node can lack one although its record of the key or user is up to
+    date.
     """
     if not is_restriction(record):
         return record

@@ -33,7 +33,7 @@ class ObjectCounts:
         self._counts: dict[str, int] = {}
 
     def current(self) -> dict[str, int]:
-        """Returns a count for each value of `Counted`. Deleted objects and unfinished creations are left out."""
+        """Returns the number of objects of each kind on this HSM node, without deleted or partly created ones."""
         if self._place != self._state.store.last_place:
             self._place, self._counts = self._state.store.last_place, _count(self._state)
         return self._counts

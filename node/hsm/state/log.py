@@ -54,7 +54,7 @@ class _Batch:
 
 
 class HsmLog:
-    """The log's only writer."""
+    """Appends entries to an HSM node's audit log. Nothing else writes to the log's files."""
 
     def __init__(self, folder: Path, *, disk: Disk, bytes_max: int, file_bytes_max: int = FILE_BYTES_MAX) -> None:
         self._folder = folder

@@ -139,7 +139,10 @@ class LogChecker:
             yield from frame.entries
 
     def finish(self) -> None:
-        """Call after the last file. Raises `LogDamaged` if the log ends before the checkpoint."""
+        """Checks, after the last file, that the audit log hasn't been truncated.
+
+        Raises `LogDamaged` if the log has fewer entries than an earlier verification saw (the constructor's `known`).
+        """
         if self._known is not None and self.entries < self._known[0]:
             raise LogDamaged(
                 f"the log ends at entry {self.entries}, and had {self._known[0]} before: its end is missing"

@@ -1,6 +1,7 @@
 """Manages the TLS certificate that an HSM node presents.
 
-A CA rotation replaces the certificate while the node runs, without decrypting the node's sealed secrets file.
+The node's original certificate is in its encrypted secrets file. A CA rotation stores a new certificate separately, so
+that a running node can switch without decrypting that file.
 """
 
 from keycluster.cluster.environment import TlsIdentity

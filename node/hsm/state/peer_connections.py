@@ -106,9 +106,9 @@ class PeerConnections:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this HSM node has been out of contact with too many peers for more than `cut_off_s` seconds.
+        """Whether this HSM node has lost contact with enough peers that it may have missed an acknowledged revocation.
 
-        If so, the node may have missed a revocation that the cluster has acknowledged.
+        A peer counts as out of contact if its records haven't been fetched for more than `cut_off_s` seconds.
         """
         if self.cut_off_s == math.inf:
             return False
@@ -171,7 +171,7 @@ class PeerConnections:
         self._lacking[node] = reason
 
     def has_dialled(self, node: NodeId) -> None:
-        """Skips the backoff for a member that has just connected to this node, and so must be up."""
+        """Ends the wait before reconnecting to `node`, which has just connected here and so must be up."""
         if node in self._dial_now:
             self._dial_now[node].set()
 
@@ -365,11 +365,11 @@ class PeerConnections:
             self.synced_at[node] = trio.current_time()
 
     async def _adopt(self, member: HsmMember, link: HsmLink, response: Facts) -> None:
-        """Switches this node to the newer CA that a peer's response has revealed.
+        """Switches this HSM node to the cluster's new CA, after a peer's response has shown that the CA was rotated.
 
-        If this node missed the CA rotation, it may have accepted commands from an attacker with the old CA. The node
-        therefore quarantines (sets aside) the records that the peer lacks, and stops serving until it has caught up.
-        Raises `LinkLost` or `HsmRefusal`.
+        If this node missed the rotation, it may have accepted commands from an attacker with the old CA's key. So the
+        local records that the peer lacks are taken out of effect and kept for the administrator's review, and the node
+        stops serving until it has caught up. Raises `LinkLost` or `HsmRefusal`.
         """
         sharing, records, source = self._sharing, [*response.rotations, *response.members], None
         try:

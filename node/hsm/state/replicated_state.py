@@ -193,13 +193,12 @@ class ReplicatedState:
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether this HSM node is still in the middle of rotating away from the tenant's CA number `since`.
+        """Whether this HSM node can be sure that the rotation which replaces CA number `since` is still in progress.
 
-        During that time, the node may still rely on the old CA and on the old key-wrapping (masking) keys.
-
-        The result is true if the node took part in every later CA rotation, but hasn't switched to newer masking keys
-        yet. Those rotations can't have finished, because a rotation waits for all participants to switch. A node that
-        missed a rotation can't know whether the rotation has finished, so the result is then false.
+        A rotation replaces the cluster's CA first, and then its key-wrapping (masking) keys. It finishes only when
+        every participating node has switched to the new masking keys. So the result is true if this node took part in
+        all rotations after CA number `since`, and hasn't switched yet. The node may then still rely on the old CA and
+        masking keys.
         """
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
@@ -207,8 +206,7 @@ class ReplicatedState:
         """Whether to accept replicated records from the peer `node`, which uses the CA with the id `ca_id`.
 
         A peer with the current CA is always accepted. A peer with an older CA is accepted only during an unfinished CA
-        rotation in which both nodes take part. A rejected peer must switch to the current CA, and quarantine its
-        unreplicated records.
+        rotation in which both nodes take part. Otherwise its records could come from an attacker with the old CA's key.
         """
         if ca_id == self.chain.id or ca_id not in self.chain.ids:
             return ca_id == self.chain.id
@@ -435,10 +433,11 @@ class ReplicatedState:
     # Keys.
 
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
-        """Creates a key, unless one with this name exists or was deleted. Raises `TokenError`.
+        """Generates a key in the token, unless one with the name `key` exists or was deleted. Raises `TokenError`.
 
-        With `is_additional`, a new version of key material is added to an existing key instead. Each HSM node can
-        generate only one version per key until the cluster's key-wrapping (masking) keys are next rotated.
+        With `is_additional`, an existing key gets a further version of its material. A version is named after the HSM
+        node that generated it and the key-wrapping (masking) keys in use. So the call does nothing if this node has
+        already generated a version under the current masking keys.
         """
         async with self._changing_keys:
             name = key_record_name(key, self.me.node, self._token.masking_generation)
@@ -467,7 +466,7 @@ class ReplicatedState:
                 await self._write(StoreUpdate(keys=changes))
 
     async def note_azs(self, material: bytes, azs: set[str]) -> tuple[str, ...]:
-        """Records further AZs that have a key on disk. Returns all AZs that are known to have it."""
+        """Records that HSM nodes in `azs` have stored this key material. Returns all AZs that are known to have it."""
         await self.change_keys([material], lambda _, old: replace(old, azs=tuple(sorted({*old.azs, *azs}))))
         state = self.store.keys.get(material)
         return () if state is None else state.azs

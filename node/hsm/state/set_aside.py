@@ -1,11 +1,11 @@
-"""Manages the updates that a member has quarantined (set aside) after a CA rotation, because its peers lack them.
+"""Manages the updates that an HSM node has taken out of effect (set aside) after a rotation of the cluster's CA.
 
-An attacker with the old CA may have made these updates. But an update may also be genuine, and already acknowledged to
-a client. Its second replica may have been on a node outside the new member list: a removed node that was still running,
-or a newly joined node that the rotation overlooked.
+A node sets an update aside if it accepted the update under the old CA, and its peers don't have it. An attacker with
+the old CA's key may have made that update. But it may also be genuine, and acknowledged to a client after being copied
+to a node that is no longer a member.
 
-So quarantined keys are neither served nor destroyed until the administrator decides. Other updates are undone, and
-listed so that the administrator can repeat them.
+Keys that were set aside are therefore neither served nor destroyed until the administrator decides. Other updates are
+undone, and listed so that the administrator can repeat them.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -46,10 +46,10 @@ _UPDATES: Final = {
 
 
 def undecided_updates(state: ReplicatedState) -> list[str]:
-    """Describes the updates that this member quarantined after a CA rotation, one line each, for the officer.
+    """Describes the updates that a CA rotation took out of effect on this HSM node, for the administrator to review.
 
-    The lines are in this order: membership changes that the rotation undid, keys that the officer must keep or discard,
-    and all other updates that the rotation undid.
+    Each update gets one line. Undone membership changes come first, then the keys that the administrator must keep or
+    destroy, and then all other undone updates.
     """
 
     def lookup(kind: FactKind, name: bytes) -> Fact | None:
@@ -75,7 +75,11 @@ def undone_removals(state: ReplicatedState) -> Iterator[NodeId]:
 
 
 def unlisted_members(state: ReplicatedState) -> list[Fact]:
-    """Returns the membership records of HSM nodes that joined under a former CA, and that a CA rotation left out."""
+    """Returns the membership records of the HSM nodes that a CA rotation dropped from the cluster by omission.
+
+    A rotation installs a list of members, signed by the new CA. These nodes joined under an earlier CA, but aren't on
+    that list, not even as removed.
+    """
     return [record for record in _undone_member_records(state) if state.store.get(record.kind, record.name) is None]
 
 
@@ -85,10 +89,13 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 
 
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
-    """Keeps or destroys the keys that this HSM node quarantined after a CA rotation, according to `keep`.
+    """Carries out the administrator's decision to keep or destroy the suspect keys left over from a CA rotation.
 
-    Quarantined updates other than keys are discarded. Call this only once the node has caught up with its peers. Raises
-    `HsmRefusal` if a key can't be stored at the moment, or `TokenError`.
+    This HSM node accepted these keys under the old CA, and stopped serving them because its peers lack them. Suspect
+    updates other than keys are discarded in either case.
+
+    Call this only once the node has caught up with its peers. Raises `HsmRefusal` if a key can't be stored at the
+    moment, or `TokenError`.
     """
     unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
@@ -102,10 +109,10 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
 
 
 def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
-    """Filters `records` down to the keys that are missing from the record store that `lookup` reads.
+    """Returns those of `records` that hold a key or its attributes, and are missing from the store that `lookup` reads.
 
-    The result also includes the restriction records of those KMIP keys, such as a record that makes a key
-    unextractable.
+    A KMIP key can have separate records that restrict it, for example by making it unextractable. These are returned
+    too, so that the key isn't recovered without its restrictions.
     """
     keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}
@@ -133,10 +140,10 @@ def _is_signed(record: Fact, state: ReplicatedState, key_of: Callable[[str], byt
 
 
 def is_new_key(record: Fact, lookup: Lookup) -> bool:
-    """Whether `record` belongs to a key, and is missing from the record store that `lookup` reads.
+    """Whether `record` is needed to recover a key, and is missing from the record store that `lookup` reads.
 
-    It belongs to a key if it holds key material or an object's attributes. Attributes are included because clients
-    can't see a crypto user's key without them.
+    Two kinds of record are needed: those with key material, and those with an object's attributes. Clients can't see a
+    crypto user's key without its attributes.
     """
     is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
     return is_key and lookup(record.kind, record.name) is None

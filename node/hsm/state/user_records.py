@@ -22,7 +22,11 @@ U = TypeVar("U", bound=UserFact)
 
 
 def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None:
-    """Returns a service user (`UserFact`) or a crypto user (`CryptoUserFact`), even a deleted one."""
+    """Returns the record of the HSM user `name`, even if the user was deleted, or None if there is no record.
+
+    `record_type` is `CryptoUserFact` for an application's crypto user, and `UserFact` for any other user. A user whose
+    password was reset concurrently on different HSM nodes is returned as locked.
+    """
     record = store.get(FactKind.CRYPTO_USER if record_type is CryptoUserFact else FactKind.USER, name.encode())
     if record is None:
         return None

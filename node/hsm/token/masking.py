@@ -19,9 +19,11 @@ MAGIC: Final = b"KCHSMK\x00\x02"
 
 
 class Purpose(StrEnum):
-    """The category of keys that a masking key wraps for replication between tokens.
+    """The category of keys that a key-wrapping (masking) key wraps for replication between HSM tokens.
 
-    For `APPLICATIONS`, the keys of crypto users, a PKCS #11 token has several masking keys, divided by key type.
+    `KEY_STORES` covers the keys of KMS custom key stores, `HMAC` the HMAC keys of crypto users, and `APPLICATIONS`
+    their other keys. A PKCS #11 token divides `APPLICATIONS` further, among several masking keys for different key
+    types.
     """
 
     KEY_STORES = "stores"

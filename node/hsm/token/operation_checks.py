@@ -85,7 +85,11 @@ def block_mode_problem(operation: Operation) -> str:
 
 
 def verify_mac(operation: Operation, sign: Callable[[bytes], bytes]) -> bytes:
-    """Performs `HMAC_VERIFY` with a function that computes a message's MAC. Raises `CiphertextRefused`."""
+    """Verifies the HMAC in `operation.data`, which holds a message followed by its MAC.
+
+    `sign` computes a message's correct MAC. Returns b"" if the two MACs match, and otherwise raises
+    `CiphertextRefused`.
+    """
     size = HASH_BYTES[operation.hash]
     if not hmac.compare_digest(sign(operation.data[:-size]), operation.data[-size:]):
         raise CiphertextRefused(MAC_REFUSED)

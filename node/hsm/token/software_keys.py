@@ -1,4 +1,4 @@
-"""The software token's application keys in memory: parsing, validation and operations.
+"""Parses, validates and uses crypto users' keys in memory, for the token that is implemented in software.
 
 Key material is PKCS #8 (DER) for a private key, and the bytes of a secret key. The library releases the GIL while it
 computes, so these functions can run in a thread. It draws ECDSA nonces and PSS salts from its own random source.
@@ -79,7 +79,7 @@ def public_key_of(key: LoadedKey) -> bytes:
 
 
 def unwrap_import(import_key: rsa.RSAPrivateKey, wrapped: bytes) -> bytes:
-    """Returns the material of a key that was wrapped as `ImportKey` describes. Raises `KeyNotAccepted`."""
+    """Decrypts key material that a client wrapped for import with CKM_RSA_AES_KEY_WRAP. Raises `KeyNotAccepted`."""
     size = import_key.key_size // 8
     try:
         carrier = import_key.decrypt(wrapped[:size], _oaep(IMPORT_HASH, b""))

@@ -84,7 +84,7 @@ def _log_in(module: Module, token: str, pin: bytes, *, is_in_doubt: bool) -> int
 
 
 def _decrypt(module: Module, session: int, keys: Sequence[int], request: HelperRequest) -> bytes:
-    """Decrypts a node's sealed secret with the token.
+    """Decrypts a node's secret that is protected at rest by a key in the PKCS #11 token.
 
     Every key in `keys` is tried. Several keys can have the configured label, because nodes that share a token may each
     have generated a key at the same moment.
