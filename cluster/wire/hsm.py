@@ -185,7 +185,7 @@ class Spread(HsmMessage, frozen=True, gc=False):
 
 
 class MakeKey(HsmRequest, frozen=True, gc=False):
-    """Creates a key. This is idempotent: repeating a name gives the same key."""
+    """Creates a key with the name `key`. Idempotent: if that name exists, the existing key is kept."""
 
     key: KeyName
 

@@ -67,7 +67,10 @@ log = structlog.get_logger(__name__)
 
 
 class Archiver:
-    """Writes, checks and prunes the archive, on a node with the `[archive]` setting."""
+    """Writes, checks and prunes the archive: the region's continuous backup in an object store.
+
+    It runs on nodes with the `[archive]` setting.
+    """
 
     def __init__(
         self,
@@ -145,8 +148,8 @@ class Archiver:
     async def check_now(self) -> None:
         """Checks immediately that the object store has the latest snapshot and all later log segments.
 
-        Returns once the result is in `condition`. It has no timeout, so the caller must set one. The check reads the
-        snapshot again, and then segments for up to `REREAD_S`.
+        Returns once the result is available in `condition`. The call has no timeout, so the caller must set one. It
+        downloads the snapshot, and then spends up to `REREAD_S` seconds downloading segments.
 
         The leader first uploads a segment, because an idle region wouldn't otherwise notice a change to the bucket's
         permissions or encryption. A follower skips the check if it gets no lease from the leader within `LEASE_WAIT_S`,
@@ -348,11 +351,11 @@ class Archiver:
                 log.info("archive pruned", place=self.destination.place, objects=removed)
 
     async def _snapshot_after(self, wait_s: float, archive: ArchiveRecord, *, begins_chain: bool) -> float:
-        """Uploads a snapshot that is due, but first waits to see whether another node uploads it.
+        """Uploads a due snapshot to the archive (the continuous backup), unless another node does so within a delay.
 
-        The Raft leader waits for `wait_s` seconds, and any other node for `STAND_IN_S`. The wait starts again whenever
-        another node advances the archive. The call doesn't sleep: it returns the seconds until the archiver should run
-        again.
+        The delay is `wait_s` seconds on the Raft leader, and `STAND_IN_S` on other nodes. It starts again whenever
+        another node advances the archive. The call doesn't sleep during the delay: it returns the seconds after which
+        it should be called again.
         """
         now, chain = trio.current_time(), archive.chain
         position = archive.epoch, chain and chain.snapshot, begins_chain and chain and chain.end

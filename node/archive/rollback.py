@@ -1,12 +1,16 @@
-"""Keeps a region from serving after all its disks were rolled back, if its archive proves that.
+"""Keeps a region from serving after all its nodes' disks were rolled back to an earlier state.
 
-1. Before a node takes part in Raft, it looks for a segment beyond its log whose MAC is the region's.
-2. That is normal for a node that was down while the others went on. But it doesn't serve yet.
-3. A segment has only committed entries, and a leader has all of those from earlier terms. So if this node is the first
-   leader that it sees, and still lacks them, the region has lost writes. It proposes `NoteRollback`.
-4. Under another leader, it serves once its state has that segment or that command, or after `FOLLOWER_S_MAX`.
+The evidence comes from the archive, the region's continuous backup of committed Raft log entries.
 
-No later leader draws this conclusion. Otherwise a test copy that writes to the same bucket could stop the region.
+1. Before a starting node joins Raft, it looks for archived entries beyond the end of its own log. A MAC shows that this
+   region wrote them.
+2. If there are any, the node doesn't serve yet. It may merely have been down while the other nodes went on.
+3. Raft guarantees that a leader has all committed entries. So if the node is elected and still lacks the archived
+   entries, the region has lost writes. The node records that with the command `NoteRollback`.
+4. If another node leads, the node waits to receive those entries or `NoteRollback`, for at most `FOLLOWER_S_MAX`.
+
+The check runs only at startup. Otherwise a test copy of the region that writes to the same bucket could stop the
+running region.
 """
 
 from contextlib import suppress

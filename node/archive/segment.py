@@ -1,12 +1,16 @@
-"""The format of a segment: consecutive log entries, encrypted to the recovery key like a backup (`backup/format.py`).
+"""The file format of a segment: consecutive Raft log entries in the region's continuous backup (the archive).
+
+Like a backup (`backup/format.py`), a segment is encrypted to a public key, the recovery key. Sizes are in bytes:
 
     segment = magic 8 ‖ length u32 ‖ head ‖ content, as one encrypted part ‖ SHA-256 of all before it 32
 
-The head wraps 32 fresh bytes to the recovery key. The part key depends on them, on the whole head and on the
-authentication key. So only the region's nodes can write a segment, and none can be moved to another position or
-timeline. The label `keycluster/archive/1` takes the place of the backup's.
+The header (head) contains a random 32-byte secret, encrypted to the recovery key. The content's encryption key is
+derived from that secret, the whole header, and the region's secret authentication key. The authentication key keeps
+outsiders from forging a segment. The header names the segment's log position and archive directory, so a segment can't
+be moved. The derivation uses the label `keycluster/archive/1` instead of the label for backups.
 
-A node can't decrypt a segment. So from region version 5 on, the head ends with a MAC by which a node recognises it:
+Nodes lack the private recovery key, so they can't verify a segment by decrypting it. From region version 5 on, the
+header therefore ends with a MAC, by which a node recognises its own region's segments:
 
     mac = HMAC-SHA-256(authentication key, b"keycluster/archive-head/1" ‖ the head without it)
 """

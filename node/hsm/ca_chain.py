@@ -24,7 +24,7 @@ _is_issued_by: Final = lru_cache(VERIFIED_MAX)(is_issued_by)
 
 @dataclass(frozen=True)
 class CaChain:
-    """A verified sequence of CAs. It is immutable: `extended` returns a new one."""
+    """The verified history of an HSM cluster's CAs, each signed by its predecessor. Instances are immutable."""
 
     first: bytes
     records: tuple[Fact, ...] = ()
@@ -104,7 +104,8 @@ class CaChain:
     def check_generation(self, record: Fact) -> None:
         """Raises `RecordRefused` if a record claims to belong to a CA rotation that hasn't happened yet.
 
-        Otherwise an attacker with today's CA could plant a record that would count as new after that rotation.
+        A rotation is meant to lock out an attacker who has stolen the cluster's keys. Without this check, they could
+        plant a record in advance, such as key material that they know, which would pass as created after the rotation.
         """
         claimed = {FactKind.KEY: masking_generation(record), FactKind.MASKING_GENERATION: record.version}
         if record.kind is FactKind.ROTATION_ATTEMPT:

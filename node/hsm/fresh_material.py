@@ -1,4 +1,6 @@
-"""Gives custom key stores' keys new material after `hsm rotate`, because earlier backups reveal the old material.
+"""Gives custom key stores' keys new material after the HSM cluster's key-wrapping keys are rotated (`hsm rotate`).
+
+The old material must be replaced, because anybody who can decrypt a backup from before the rotation can read it.
 
 New material is generated just before a backup, and at first isn't used to encrypt (it is *held*). The material is
 permanently cleared for encryption (*released*) by a replicated record, once two conditions are met.
@@ -35,10 +37,10 @@ BATCH: Final = 32
 
 
 def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fact]:
-    """Returns the versions of a key's material, except new ones that aren't yet cleared for encryption.
+    """Returns the versions of a key's material, except new ones that may not be used for encryption yet.
 
-    After a rotation of the cluster's key-wrapping keys (`hsm rotate`), keys get new material. That material is cleared
-    (released) once it is in a backup and on all members.
+    After a rotation of the cluster's key-wrapping keys (`hsm rotate`), keys get new material. That material is approved
+    for encryption (released) once it is in a backup and on all HSM nodes.
     """
     return {
         name: record
@@ -62,9 +64,10 @@ class FreshMaterial:
         self._exposed: list[bytes] = []
 
     def exposed_keys(self) -> list[bytes]:
-        """Returns the keys that still encrypt with material from before the last `hsm rotate`.
+        """Returns the keys that still encrypt with material from before the last rotation of the key-wrapping keys.
 
-        Backups from before that rotation reveal such material.
+        That material counts as exposed, because anybody who can decrypt a backup from before the rotation (`hsm
+        rotate`) can read it.
         """
         state = self._state
         if state.chain.generation and self._place != state.store.last_place:
@@ -76,7 +79,7 @@ class FreshMaterial:
         """Generates new material for each key that has had none since the cluster's key-wrapping keys were rotated.
 
         Stops after `seconds_max`, or when the token or the disk is full. The new material isn't used to encrypt until
-        `release` has cleared it.
+        `release` has found it to be in a backup and on all HSM nodes.
         """
         state, until = self._state, trio.current_time() + seconds_max
         # An older member would encrypt with held material.
@@ -92,9 +95,10 @@ class FreshMaterial:
                     await self._others.tell(list(self._fresh(key).values()))
 
     async def release(self, uncovered: Callable[[], Container[RecordId]], *, seconds_max: float) -> None:
-        """Clears newly generated key material for encryption, if it is in a backup and all members have stored it.
+        """Allows newly generated key material to be used for encryption, once it is in a backup and on all HSM nodes.
 
-        `uncovered` returns the records that no backup has. Raises `HsmRefusal` if the disk is full.
+        The callback `uncovered` returns the ids of the stored records that aren't in any backup yet. Raises
+        `HsmRefusal` if the disk is full.
         """
         state, others, until = self._state, self._others, trio.current_time() + seconds_max
         if state.others().keys() - others.reached:

@@ -48,7 +48,7 @@ Result = HsmMessage | HsmRefusal
 
 
 class TenantKeys:
-    """The operations on tenant keys. All methods may raise `HsmRefusal` or `TokenError`."""
+    """Creates, uses and deletes custom key stores' AES keys. All methods may raise `HsmRefusal` or `TokenError`."""
 
     def __init__(
         self,
@@ -169,9 +169,9 @@ class TenantKeys:
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
         """Returns the versions of a key's material that may be used to encrypt.
 
-        Each version is wrapped under a cluster-wide masking key, and masking keys are rotated. A backup from before a
-        rotation reveals the versions that existed then. So if a key has versions from after a rotation, its earlier
-        versions only decrypt.
+        Each version is wrapped under a cluster-wide key-wrapping (masking) key. Rotating the masking key is meant to
+        protect new data from anybody who can decrypt an older backup, and that backup contains the older versions. So
+        once a key has a usable version from after a rotation, its earlier versions only decrypt.
 
         The rule is stricter for the internal key that encrypts KMIP objects, because that key protects newly created
         keys. Only versions wrapped under the current masking key qualify.

@@ -235,9 +235,10 @@ class MembershipCommands:
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
         """Exports the cluster's masking (key-wrapping) key, encrypted for the joining member `node`.
 
-        Raises `HsmRefusal` if this member hasn't synchronised with a peer since startup. A restarted member begins to
-        serve after synchronising with one peer. If that peer were the empty new node, the member would serve stale
-        data. The check is skipped if `node` is the only peer, as after an interrupted join.
+        Raises `HsmRefusal` if this member hasn't synchronised with an existing peer since it started, unless `node` is
+        its only peer. The join must wait because a restarted member begins to serve after synchronising with any one
+        peer. If the new, empty node became that peer, the member would serve without the updates that it missed while
+        down.
         """
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
@@ -300,7 +301,7 @@ class MembershipCommands:
         return Facts(members, shown, last, chain.id, rotations, is_trusted)
 
     def _page(self, after: int, is_wanted: Callable[[Fact], bool]) -> tuple[tuple[Fact, ...], int]:
-        """Returns as many wanted records as fit into one response, and the position at which to continue."""
+        """Returns a page of this HSM node's replicated records that pass `is_wanted`, and the next page's `after`."""
         facts: list[Fact] = []
         last, size = after, 0
         for place, fact in self._sharing.store.after(after):

@@ -83,7 +83,7 @@ class UserSnapshot(Generic[U]):
 
 
 class PasswordLogins(ABC, Generic[U]):
-    """The passwords and lockouts of one kind of user."""
+    """Manages passwords and lockouts for one kind of HSM user: service users such as `kmsuser`, or crypto users."""
 
     kind: FactKind
     record_type: type[U]
@@ -255,7 +255,7 @@ class PasswordLogins(ABC, Generic[U]):
         return max(base.epoch + 1, self._clock.wall())
 
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
-        """Stores the officer's deletion or password reset of a user, so that no concurrent update can undo it."""
+        """Stores the administrator's deletion or password reset of a user, so that no concurrent update can undo it."""
         sharing, by_time = self._sharing, self._version_time_s(user) * OFFICER_LEAP - base.version
         account, password = account_permission(base.name, user), password_permission(base.name, user)
         if base.name.startswith(KMIP_CLIENT):  # It has no password, and a `REVOCATION` record ends its certificates.
@@ -283,7 +283,10 @@ class PasswordLogins(ABC, Generic[U]):
 
 
 class Users(PasswordLogins[UserFact]):
-    """Manages service users such as `kmsuser`, and tracks the clients of all connections except applications'."""
+    """Manages the HSM users as which services log in, such as KMS's `kmsuser`, and tracks the connected clients.
+
+    Crypto users, as which applications log in, and their connections are managed in `applications/crypto_users.py`.
+    """
 
     kind = FactKind.USER
     record_type = UserFact
@@ -297,7 +300,7 @@ class Users(PasswordLogins[UserFact]):
         self.clients: list[ClientSession] = []
 
     def is_shut_out(self, name: str) -> bool:
-        """Whether the officer has deleted the user or KMIP client with this name.
+        """Whether the HSM cluster's administrator has deleted the user or KMIP client with this name.
 
         KMIP clients authenticate only by certificate, so deleting a client's name is the way to block it.
         """
@@ -354,7 +357,7 @@ class Users(PasswordLogins[UserFact]):
     # Updates by the officer.
 
     async def set_password(self, name: str, password: str) -> Spread:
-        """Sets a password as the officer, creating the user if necessary. Raises `HsmRefusal`."""
+        """Sets a user's password for the administrator, creating the user if necessary. Raises `HsmRefusal`."""
         if name == OFFICER or not name.isprintable():
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
         new = await self._passwords.hash(password)

@@ -26,7 +26,7 @@ class Replicator(Protocol):
         ...
 
     async def catch_up(self, channel: LinkChannel) -> None:
-        """Fetches the writes that this region has missed. The link becomes active when this returns."""
+        """Fetches from a linked region the writes that this region has missed. Normal replication starts afterwards."""
         ...
 
     def oldest_unacknowledged(self, region: str) -> ClusterTime | None:

@@ -1,4 +1,4 @@
-"""Applies the commands on links to other regions."""
+"""Applies the Raft commands that manage links: the pairings of regions over which multi-Region keys are replicated."""
 
 from typing import Final
 

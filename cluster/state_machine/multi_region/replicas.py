@@ -299,13 +299,14 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
 
 
 def _may_start_deletion(transition: Transition) -> bool:
-    """Whether removing a primary's last replica may start the waiting period of the primary's scheduled deletion.
+    """Whether the operator who removes a primary key's last replica may thereby start the primary's deletion.
 
-    Removing a replica revokes access, so a single operator may do so, even with a restricted access key. Starting the
-    deletion needs more authority, because the primary may be the key's last surviving copy. So the result is false if
-    the operator's access key is restricted, or if the region requires M-of-N approval. The result is also false while
-    removals are replayed after a restore, because the original caller may have lacked that authority. This is rule C1
-    of docs/internals/decisions/custody.md.
+    A primary in PendingReplicaDeletion normally begins its waiting period once it has no replicas. But deleting a key's
+    last copy needs more authority than removing a replica, which a single operator may do even with a restricted access
+    key. So the result is false if the operator's access key is restricted, or if the region requires M-of-N approval.
+
+    It is also false while removals are repeated after a restore from a backup, because the original caller may have
+    lacked that authority. This is rule C1 of docs/internals/decisions/custody.md.
     """
     if transition.version < features.CUSTODY.since:
         return True
@@ -345,9 +346,10 @@ def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.
 
 
 def _check_namesake(link: LinkRecord, entry: Admission, named: str) -> None:
-    """Raises ConflictException if the link leads to a region with the expected name, but a different unique id.
+    """Raises ConflictException if a linked region merely has the same name as the region that held a key's replica.
 
-    The expected id is `named`, if the operator gave one, or else the id in the key's membership `entry`.
+    Regions are told apart by their unique ids. The expected id is `named`, if the operator gave one. Otherwise it comes
+    from `entry`, the region's entry in the multi-Region key's list of regions.
     """
     linked = "" if link.peer is None else link.peer.region_id
     if named and named != linked:

@@ -26,8 +26,9 @@ from keycluster.cluster.types import ClusterTime
 def accepts(key: KeyRecord, body: ReceiveKeyReport, link: LinkRecord) -> bool:
     """Whether to merge another region's message about a multi-Region key.
 
-    Normally the sender must be one of the key's regions. But a restore may have made this region forget a replica. So
-    while this region catches up with the sender, it accepts any message that describes the sender's copy of the key.
+    Normally the sender must be in the key's list of regions. But after a restore from a backup, that list may lack a
+    newer replica. So while this region is still fetching missed writes from the sender, it accepts any message that
+    describes the sender's copy of the key.
     """
     return body.region in shared_of(key).others or (link.state is LinkState.SYNCING and body.report is not None)
 

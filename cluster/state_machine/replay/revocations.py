@@ -211,8 +211,9 @@ class _Replay:
     def delete_key_material(self) -> Change | None:
         """Returns the change that repeats DeleteImportedKeyMaterial after a restore.
 
-        The original call made the key unusable, and the replay must have the same effect. A key restored from before
-        its rotation to the deleted material doesn't depend on that material. So the change also disables such a key.
+        The original call made the key unusable, and repeating it must do the same. But if the key was rotated to the
+        deleted material only after the backup, the restored key works without that material. In that case the change
+        disables the key.
         """
         key = self._key
         if key is None:
@@ -380,7 +381,8 @@ class _Replay:
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:
         """Returns the ARN and unique id of each user and role that the policy names.
 
-        A principal that the restored region lacks, because it was created after the backup, matches nobody.
+        A user or role that was created after the backup doesn't exist in the restored region. It gets a placeholder id
+        that matches nobody, or is left out of the result.
         """
         found = ((named.arn, current_unique_id(self.state, named) or self._lost_id(named)) for named in document.names)
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)

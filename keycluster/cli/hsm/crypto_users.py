@@ -1,4 +1,4 @@
-"""The officer's commands for application keys: `hsm enable-applications` and `hsm user …`."""
+"""The administrator's commands that enable and manage crypto users: `hsm enable-applications` and `hsm user …`."""
 
 import argparse
 import re
@@ -61,10 +61,10 @@ LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their 
 
 
 def enable(options: argparse.Namespace, output: Output) -> int:
-    """Enables keys for crypto users (application keys) in the HSM cluster.
+    """Turns on the HSM cluster's support for crypto users' own keys.
 
-    Each member needs additional key-wrapping (masking) keys to store application keys. Returns exit status 1 if a
-    member hasn't received those masking keys.
+    Each HSM node needs additional key-wrapping keys to replicate crypto users' keys. Returns exit status 1 if a node
+    hasn't received the key-wrapping keys.
     """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:

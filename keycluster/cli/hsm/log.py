@@ -1,7 +1,7 @@
 """`keycluster hsm log`: reads a member's audit log and verifies its hash chain.
 
-The tenant directory stores the last verified position of each member's log. This detects a log that has since been
-truncated or rewritten.
+The last verified position of each member's log is saved among the administrator's local files. The next run uses that
+position to detect a log that has since been truncated or rewritten.
 """
 
 import argparse

@@ -47,14 +47,14 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Updates the history of a key's imported material with one audited write, and returns the write's revocations.
+    """Updates the history of a key's imported material with one audit record, and returns the actions to replay for it.
 
-    The revocations are to be repeated after a restore from a backup. `histories` is updated only if the write's audit
-    record is trusted.
+    The actions, such as deleting material, are to be repeated after a restore from a backup. `histories` is updated
+    only if the audit record is trusted.
 
-    A deletion of material to which the key had been rotated is marked `ROTATED_TO`. The mark makes the replay disable
-    the key. Otherwise a key restored from before the rotation would keep working, although the original deletion made
-    the key unusable.
+    Suppose that a key was rotated to new material, and then made unusable by deleting that material. Restored from
+    before the rotation, the key would work again, and have no such material to delete. So that deletion is marked
+    `ROTATED_TO`, which makes the replay disable the key.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:

@@ -1,4 +1,4 @@
-"""The operations on application keys and certificates, with their ownership checks and per-account limits.
+"""The operations on HSM users' own keys and certificates, with ownership checks and per-account limits.
 
 An account is a crypto user, or a KMIP client or group. If an account may not see an object, the object is reported as
 nonexistent. The calling code authenticates the account and writes the audit log.
@@ -121,7 +121,10 @@ class _Queues:
 
 
 class ApplicationKeys:
-    """Creates, lists, shares, uses and deletes objects. All methods may raise `HsmRefusal` or `TokenError`."""
+    """Creates, lists, shares, uses and deletes HSM users' own keys, certificates and data objects.
+
+    All methods may raise `HsmRefusal` or `TokenError`.
+    """
 
     def __init__(
         self, sharing: ReplicatedState, others: PeerConnections, masking: MaskingKeys, *, token: Token, clock: Clock
@@ -458,9 +461,10 @@ class ApplicationKeys:
 
         Raises `HsmRefusal` if a member is unreachable, or a concurrent update has replaced the restriction.
 
-        There are three steps. First `proposal` is sent to all members, which then reject new updates that lack the
-        restriction. Next the attributes are sent again. This second write queues behind any conflicting write that a
-        member had already accepted. Finally all members are polled, which reveals any conflicting write.
+        First `proposal` is sent to all members, which from then on reject updates that lack the restriction. But a
+        member may still be writing a conflicting update that it accepted earlier. So the attributes are sent a second
+        time: that write queues behind the earlier one, and its acknowledgement shows that both have finished. Finally
+        this node fetches all members' updates, and checks that the restriction is still there.
         """
         name = proposal.name
         _require_everywhere((await self._others.spread(proposal)).missing)
@@ -576,8 +580,8 @@ class ApplicationKeys:
     async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
         """Stores and returns the record that gives the crypto user `other` access to a key.
 
-        If `other` already has access, the existing record is returned and nothing is written. A rewritten record could
-        override a concurrent revocation, and the key would then reappear for `other` under its old label and id.
+        If `other` already has access, the existing record is returned and nothing is written. Writing the record again
+        would raise its version, so it could override a revocation made concurrently at another HSM node.
         """
         has_names, record_name = await self._may_record_names(), name + other.name.encode()
         key = self.visible(account, name)
@@ -665,7 +669,7 @@ class ApplicationKeys:
     # Key operations.
 
     async def use(self, account: Account, requests: Sequence[UseKey]) -> list[Content | HsmRefusal]:
-        """Performs a batch of operations. Never raises: errors are returned as results."""
+        """Performs a batch of cryptographic operations for a user. Never raises: errors are returned as results."""
         queues = self._queues[account]
         if queues.queued + len(requests) > QUEUED_MAX:
             return [HsmRefusal(HsmCode.THROTTLED, f"{account.name} has too many operations in flight")] * len(requests)

@@ -4,14 +4,16 @@ Programs select a key by label or id, or take the first key that they find. Any 
 not change which key the recipient's programs select. In these rules, a *share* is one key shared with one recipient,
 and the share's *names* are its labels and id:
 
-- A share's names are fixed when it is created, to those that are free then. The key's name replaces a label or id that
-  one of the recipient's objects or another share has.
-- A new share is *provisional*: it ranks below all others until its names are durable and its member has caught up
-  again. It then keeps those that no other share claims (`confirmed_names`). Of two concurrent shares at least one sees
-  the other, so no name is confirmed twice.
-- The owner can't hide a recorded name and show it again: it is visible until its object is deleted or unshared.
-- An object that the recipient creates later takes a name from a share, permanently (`names_to_record`).
-- A certificate gets its key's id, and its key's label unless the share has recorded one for that very certificate.
+- A share's names are chosen at the time of sharing. If the recipient already sees the key's label or id on another
+  object, the key's unique internal name is shown instead.
+- Two HSM nodes could concurrently give two shares the same name. So a new share is *provisional*, and loses every
+  clash, until its node has stored the names durably and then fetched its peers' updates. The share then keeps the
+  names that no other share has (`confirmed_names`). At least one of the two nodes sees the other's share by then, so
+  no name is confirmed twice.
+- The key's owner can't hide a share's name and show it again: it is visible until the object is deleted or unshared.
+- If the recipient later creates an object with a share's name, the share permanently loses it (`names_to_record`).
+- A shared key's certificate gets the key's id. It also gets the key's label, unless the share has recorded a separate
+  label for that certificate.
 - Shared objects are listed after the recipient's own, in the order in which they became visible.
 
 Shares created by release 0.3.0 have no recorded names. Such a share is ranked by the time of the last change to the
@@ -67,7 +69,7 @@ class _Offer(NamedTuple):
 
 
 class SharedViews:
-    """Caches the list of objects that are shared with each account, until any object changes."""
+    """Caches, for each HSM user, the keys and certificates that are shared with it, until any object changes."""
 
     def __init__(self, objects: ApplicationObjects) -> None:
         self._objects = objects
@@ -234,8 +236,8 @@ class _Claims:
     def claim(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
         """Reserves a PKCS #11 label or id for a shared key or certificate, among the objects that one user sees.
 
-        Returns False if the value is taken, either by that user's own object or by an object that a third user has
-        shared.
+        Returns False if the value is taken: either by that user's own object, or by a shared object whose owner isn't
+        the owner of `key`.
         """
         selector = _selector(attribute, value)
         return not self.is_own(selector, key) and self._sharers.setdefault(selector, owner_of(key)) == owner_of(key)
@@ -261,13 +263,14 @@ def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: 
 
 
 def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
-    """Returns a copy of a shared object's attributes (`stored`), with the label and id that the receiving user sees.
+    """Returns the attributes of a shared key or certificate, as shown to the user that it is shared with.
 
-    `public_label` is the label for the public half of a key pair. The receiving user always sees the public half, even
-    if the owner has destroyed the owner's own public key object.
+    The result is a copy of the owner's attributes (`stored`), with the PKCS #11 label and id replaced by `label` and
+    `id_`. The owner's labels and ids are also removed from the additional attributes in `stored.extra`, because the
+    client library would otherwise show them.
 
-    Labels and ids are also removed from `stored.extra`, which holds further PKCS #11 attributes. Otherwise the client
-    library would show those old values.
+    For a key pair, `public_label` is the label of the public key. The receiving user sees the public key even if the
+    owner has destroyed its own public key object.
     """
     extra = read_extra(stored)
     public_key = _without_names(extra.public_key or {})

@@ -146,8 +146,8 @@ class ClientAccess:
     async def _upgrade_advice(self) -> str:
         """Returns a message that names any HSM nodes too old to enforce certificate revocations, or else "".
 
-        Also returns "" if the cluster already stores a revocation. Old nodes stop replicating at the first revocation,
-        so a further revocation does no more harm.
+        Also returns "" if this node already stores a revocation. An old node can't decode revocations, and stops
+        replicating at the first one. So old nodes are stuck already, and a further revocation does no more harm.
         """
         if self._store.has_revocations:
             return ""

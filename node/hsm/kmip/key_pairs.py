@@ -1,8 +1,7 @@
-"""Create Key Pair (KMIP 1.4, 4.2). The private key is generated in a token, and never leaves the tokens unwrapped.
+"""Create Key Pair (KMIP 1.4, 4.2). The private key is generated in the HSM's token, and never leaves it unwrapped.
 
-As an exception, a client's certificate can permit extractable key pairs. Such a client's private keys are generated
-outside the token and stored encrypted, like keys uploaded with Register. So even that client can't extract a key from a
-token.
+As an exception, a client's certificate can permit it to download its private keys. That client's keys are generated
+outside the token and stored encrypted, like keys uploaded with Register. This way, the token never has to reveal a key.
 """
 
 from contextlib import suppress
@@ -154,7 +153,7 @@ async def _check_new(call: Call, private: Attributes, public: Attributes) -> Non
 
 
 async def _generate(call: Call, key_type: KeyType, private: Attributes, public: Attributes) -> ManagedObject:
-    """Generates the key in the token, and returns the private key's object, which isn't stored yet."""
+    """Generates a key pair in the HSM's token, and returns the private key's KMIP object, for the caller to store."""
     keeper, owner, mask = call.keeper, call.client.owner, required_number(private, Name.USAGE_MASK)
     usage = Usage.SIGN if mask & UsageMask.SIGN else Usage(0)
     if key_type.is_rsa and mask & UsageMask.DECRYPT:

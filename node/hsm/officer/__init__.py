@@ -1,4 +1,4 @@
-"""The officer's side of an HSM cluster, which runs in `keycluster hsm` commands. A member's server never imports it.
+"""The code behind the `keycluster hsm` commands of a cluster's administrator (the officer). Servers never import it.
 
 client.py          `Officer`: operations on a running cluster
 link.py            a connection that collects approvals, and sends them to the members

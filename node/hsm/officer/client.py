@@ -62,12 +62,12 @@ T = TypeVar("T")
 
 
 class OfficerFailed(Exception):
-    """An operation of the officer failed. The message is one line for the officer."""
+    """An administrative operation on an HSM cluster failed. The message is one line for the administrator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Responses(Generic[T]):
-    """The result of one request to every member."""
+    """The results of sending the same request to every node of an HSM cluster."""
 
     received: dict[NodeId, T]
     missing: dict[NodeId, str]
@@ -88,7 +88,7 @@ class Outcome:
 
 
 class Officer:
-    """The officer's client for an HSM cluster."""
+    """The client with which an administrator (the officer) manages an HSM cluster."""
 
     def __init__(
         self,
@@ -328,7 +328,10 @@ class Officer:
         return {member.node: silent[member.node] for member in self.members if member.node not in responded}
 
     def note_members(self, records: Sequence[Fact]) -> None:
-        """Updates `members` from the records that are new and signed by the officer."""
+        """Updates this client's list of HSM nodes from membership records.
+
+        A record is ignored unless it is signed by the cluster's administrator and supersedes the one already known.
+        """
         keys = {OFFICER: public_key_of(self.tenant.ca)}
         for record in records:
             node = NodeId(record.name.decode(errors="replace"))
@@ -614,8 +617,8 @@ class Officer:
 def removal_version(version: int) -> int:
     """Returns the version number for a record that removes an HSM node. `version` is that of the node's current record.
 
-    The result is normally higher than `version`. If `version` is already the maximum, the result is equal. That is
-    enough, because a removal wins a tie.
+    The removal must win over the current record, so the result is normally higher than `version`. If `version` is
+    already the highest allowed number, it is returned unchanged. That is enough, because a removal wins a tie.
     """
     return min(version + REMOVAL_LEAP, FACT_VERSION_MAX)
 
@@ -629,7 +632,7 @@ async def read_rotation(link: HsmLink) -> RotationState:
 
 
 def unreached_by(status: HsmStatus) -> set[NodeId]:
-    """Returns the current members that this member has no connection to."""
+    """Returns the cluster members to which the HSM node that reported `status` has no connection."""
     return {member.node for member in status.members if not member.is_removed and not member.is_reached}
 
 
@@ -644,7 +647,7 @@ def knows_own_removal(status: HsmStatus) -> bool:
 
 
 def _rank(status: HsmStatus) -> tuple[bool, bool, int, int]:
-    """Orders members by how well they can run a command, best first."""
+    """Returns the sort key for choosing the HSM node at which to run a command. The best node sorts first."""
     reached = sum(each.is_reached for each in status.members)
     return knows_own_removal(status), bool(status.trouble), -status.link_version, -reached
 

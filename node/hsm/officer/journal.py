@@ -126,21 +126,27 @@ def quorums_in(entries: Sequence[JournalEntry]) -> list[Quorum]:
 
 
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
-    """Appends an entry to the journal. Blocking. The caller must lock the tenant directory. Raises `OSError`."""
+    """Appends an entry to the HSM administrator's journal of backups, revocations and deletions.
+
+    The caller must lock `tenant`, the directory that holds the journal. Blocking. Raises `OSError`.
+    """
     path = tenant / JOURNAL_NAME
     known = disk.read(path) or b""
     disk.replace(path, b"\n".join([*known.splitlines(), msgspec.json.encode(entry), b""]))
 
 
 def copy_journal(source: Path, target: Path, *, disk: Disk) -> None:
-    """Copies the journal from one tenant directory to another. Blocking. Raises `OSError`."""
+    """Copies the HSM administrator's journal of backups, revocations and deletions to another directory.
+
+    Blocking. Raises `OSError`.
+    """
     disk.replace(target / JOURNAL_NAME, disk.read(source / JOURNAL_NAME) or b"")
 
 
 def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
-    """Returns the entries of the tenant directory's journal.
+    """Reads the HSM administrator's journal of backups, revocations and deletions from the directory `tenant`.
 
-    Blocking. Raises `ValueError`, with a message for the officer, if a line is malformed.
+    Blocking. Raises `ValueError`, with a message for the administrator, if a line is malformed.
     """
     path, entries = tenant / JOURNAL_NAME, []
     for number, line in enumerate((disk.read(path) or b"").splitlines(), start=1):
@@ -153,7 +159,7 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 
 
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
-    """Returns the journal entries of the commands whose effects may be missing from a backup.
+    """Returns the entries of the HSM administrator's command journal whose effects may be missing from a backup.
 
     Normally these are the entries written during or after the backup. But a backup is partial if an HSM node was
     unreachable or out of sync at the time. For a partial backup, the result starts at the preceding complete backup. If

@@ -44,22 +44,23 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
     """Whether this HSM node may have missed an acknowledged revocation, given that it can't reach the nodes `unheard`.
 
-    A revocation is acknowledged once two AZs have stored it. So the result is true if `unheard` spans two AZs.
+    A revocation is acknowledged to the client once two AZs have stored it. So the result is true if `unheard` spans two
+    AZs: those nodes could have acknowledged a revocation among themselves.
 
-    The result is also true if this node and its reachable peers are too few to acknowledge a revocation themselves. The
-    administrator may have presumed such a small group lost and removed it. The nodes in `unheard` could then
-    acknowledge revocations alone.
+    The result is also true if this node and its reachable peers are too few to acknowledge a revocation. The
+    administrator may have presumed them lost, and removed them from the cluster. The nodes in `unheard` would then be
+    the whole cluster, and could acknowledge revocations even from a single AZ.
     """
     heard = [node for node in azs if node not in unheard]
     return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
 
 
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
-    """Returns the reason why a CA rotation can't proceed while members in these AZs are absent, or "".
+    """Returns the reason why the cluster's CA can't be rotated without the HSM nodes in `absent_azs`, or "" if it can.
 
-    All absent members must be in the same AZ. When an absent member returns, it undoes any updates that only absent
-    members have. An update is acknowledged once two AZs have stored it. So with absent members in two AZs, an
-    acknowledged update could be undone.
+    A node that misses the rotation later discards any update that none of the participating nodes had. Clients are told
+    that an update succeeded once two AZs have stored it. So if the absent nodes span two AZs, a successful update could
+    be lost. All absent nodes must therefore be in the same AZ.
     """
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""

@@ -15,7 +15,10 @@ CHECKED: Final = b"keycluster/hsm/check/1"
 
 
 class KeyMaterialStore:
-    """The key materials in the token. The caller must serialise calls. All methods may raise `TokenError`."""
+    """Manages the material of custom key stores' keys in the HSM's token.
+
+    The caller must serialise calls. All methods may raise `TokenError`.
+    """
 
     def __init__(self, token: Token) -> None:
         self._token = token
@@ -60,7 +63,7 @@ class KeyMaterialStore:
         self._present.discard(material)
 
     async def zeroise(self) -> None:
-        """Destroys every key in the token, including the masking key."""
+        """Destroys every key in the HSM's token, including the key that wraps other keys for replication."""
         if self.is_zeroised:
             return
         await self._token.zeroise()

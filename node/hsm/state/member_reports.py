@@ -72,8 +72,9 @@ async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerCon
 async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str, *, version: int) -> None:
     """Raises `HsmRefusal` unless every member supports at least this version of the HSM link protocol.
 
-    Call this before storing a record that older members can't decode, because such a record stops replication to them.
-    If the database already has such a record, a further one does no more harm, and the check is skipped.
+    Call this before storing a record that older members can't decode. An older member stops replicating at the first
+    record that it can't decode. If the database already has a record that needs `version`, older members are stuck
+    anyway, so the check is skipped.
     """
     if sharing.store.link_version >= version:
         return

@@ -37,7 +37,10 @@ No time in milliseconds reaches this, so the update supersedes every concurrent 
 
 
 class Account(NamedTuple):
-    """An owner or user of objects. A crypto user that is deleted and created again is a different account."""
+    """The identity of an HSM user that owns keys and certificates, or with which keys are shared.
+
+    A crypto user that is deleted and created again under the same name is a different account.
+    """
 
     name: str
     generation: int = 0
@@ -64,7 +67,7 @@ def owner_of(content: ObjectFact) -> Account:
 
 
 def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
-    """Merges two versions of the PKCS #11 labels and id that a user sees on a shared key.
+    """Merges two conflicting records of the PKCS #11 labels and id under which a user sees another user's shared key.
 
     Values that are equal in both versions are kept. If the key's label or id differs, the key's unique name (`key`) is
     used instead. If the label of the public key or of a certificate differs, that label is dropped.
@@ -80,9 +83,10 @@ def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNam
 
 
 class ApplicationObjects:
-    """This member's application keys, certificates and data objects, indexed by name, owner and shared-with user.
+    """An HSM node's copy of crypto users' keys, certificates and data objects.
 
-    It stores their replicated records, and imports and deletes the keys in the token to match.
+    Objects are indexed by name, by owner, and by the users that they are shared with. This class stores the objects'
+    replicated records, and imports and deletes keys in the HSM's token to match.
     """
 
     def __init__(
@@ -135,7 +139,10 @@ class ApplicationObjects:
         return 0 if record is None else record.version
 
     async def begin(self) -> None:
-        """Reconciles the token's keys with the records on disk. Raises `TokenError`."""
+        """Makes the crypto users' keys in the HSM's token match this node's database. Raises `TokenError`.
+
+        Keys that the token lacks are imported, and keys that the database lists as deleted are removed from the token.
+        """
         if self._store.link_version < FactKind.APPLICATION_OBJECT.link_version:
             return
         present = set(await self._token.application_keys())
@@ -148,7 +155,11 @@ class ApplicationObjects:
                 await self._token.delete_application_key(name)
 
     async def merge(self, records: Sequence[Fact]) -> list[TokenError]:
-        """Stores verified records. Returns the error for each key that the token can't import or delete now."""
+        """Stores replicated records of crypto users' objects, and imports or deletes keys in the HSM's token to match.
+
+        The caller must have verified the records. Returns an error for each key that the token can't import or delete
+        now.
+        """
         postponed: list[TokenError] = []
         if not records and not self._deleted_keys:
             return postponed

@@ -1,9 +1,10 @@
-"""Restrictions that no concurrent update can undo (design.md, rule H1).
+"""Stores revocations so that no concurrent update at another HSM node can undo them (design.md, rule H1).
 
-Of two versions of a record only one survives. If a restriction were only a field of that record:
-  1. A makes a key unextractable, or revokes its share, and B acknowledges that.
-  2. C, which is cut off, writes a higher version, because it takes a larger step or its clock is fast.
-  3. The partition ends, and C's version replaces the restriction at all members.
+If two HSM nodes update the same replicated record, the higher version number wins. So a restriction, such as making a
+key unextractable or unsharing it, could be lost if it were only a field of that record:
+  1. Node A makes a key unextractable, and node B acknowledges that.
+  2. Node C, which is cut off, updates the same record with a higher version, for example because its clock is fast.
+  3. The partition ends, and C's version, without the restriction, wins at all nodes.
 So the restriction also gets a record of its own, which overrides the field.
 
 The version number of a restriction record shows its state: odd means in force, and even means lifted. Each member has
@@ -37,7 +38,7 @@ class Permission(NamedTuple):
     """Tells one record's permissions apart: a KMIP attribute's name, or a crypto user's generation, for example."""
 
     def records(self, store: RecordStore) -> list[Fact]:
-        """Returns the revocation records for this permission, including cancelled revocations.
+        """Returns all revocations, even cancelled ones, of a permission such as a user's access to a shared key.
 
         There is at most one record from each HSM node.
         """
@@ -45,28 +46,38 @@ class Permission(NamedTuple):
         return [record for name in names if (record := store.get(FactKind.OBJECT, name)) is not None]
 
     def in_force(self, store: RecordStore) -> list[Fact]:
-        """Returns the uncancelled records that revoke this permission, at most one from each HSM node."""
+        """Returns the records that currently revoke a permission, such as a user's access to a shared key.
+
+        Revocations that were later cancelled are left out. There is at most one record from each HSM node.
+        """
         return list(filter(_is_in_force, self.records(store)))
 
     def is_restricted(self, store: RecordStore) -> bool:
         return bool(self.in_force(store))
 
     def until_s(self, store: RecordStore) -> int | None:
-        """Returns the time at which this permission ends, or None if the permission isn't revoked.
+        """Returns the time at which a revoked permission, such as a user's access to a shared key, stops working.
 
-        If several revocations are in force, the earliest end time applies.
+        Returns None if the permission isn't revoked. Of several revocations, the one with the earliest time applies.
         """
         return min((content_of(record, RestrictionFact).until_s for record in self.in_force(store)), default=None)
 
     def restriction(self, store: RecordStore, me: NodeId, sign: Callable[..., Fact], until_s: int = 0) -> Fact:
-        """Returns a signed record in which this HSM node (`me`) revokes the permission. The caller must store it."""
+        """Returns a signed record that revokes a permission, such as a user's access to a shared key.
+
+        `me` is the HSM node that writes the revocation. The caller must store the record.
+        """
         name = _prefix(self) + b"/" + me.encode()
         known = store.get(FactKind.OBJECT, name)
         version = 1 if known is None else known.version + (2 if _is_in_force(known) else 1)
         return sign(FactKind.OBJECT, name, RestrictionFact(self.kind, self.name, until_s), version=version)
 
     def lifts(self, store: RecordStore, sign: Callable[..., Fact]) -> list[Fact]:
-        """Signs, but doesn't store, records that restore this permission by cancelling each revocation in `store`."""
+        """Returns signed records that give a revoked permission back, such as a user's access to a shared key.
+
+        Several HSM nodes may each have revoked the permission. The result has one cancellation for each of those
+        revocations that is still in force in `store`, the local database. The caller must store the result.
+        """
         return [sign(each.kind, each.name, each.content, version=each.version + 1) for each in self.in_force(store)]
 
 

@@ -1,6 +1,6 @@
-"""An HSM node's sealed secrets, and the layout of its data directory.
+"""An HSM node's encrypted secrets, and the layout of its data directory.
 
-node.sealed    `HsmSecrets`, sealed as on a KMS node (`seals/sealing.py`)
+node.sealed    `HsmSecrets`, encrypted as on a KMS node (`seals/sealing.py`)
 facts/         the replicated records (`record_store.py`)
 log/           the node's own log (`log_files.py`)
 token/         the software token's keys
@@ -102,12 +102,15 @@ def new_secrets(
 
 
 def write_hsm_secrets(secrets: HsmSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
-    """Seals the secrets and writes them to `node.sealed`. Blocking."""
+    """Encrypts an HSM node's secrets with `seal`, and writes them to the file `node.sealed`. Blocking."""
     disk.replace(data / SEALED_NAME, seal_bytes(msgspec.msgpack.encode(secrets), seal, entropy=entropy))
 
 
 def open_hsm_secrets(seal: Seal, *, data: Path, disk: Disk) -> HsmSecrets:
-    """Reads and unseals `node.sealed`. Blocking. Raises `SealError` if it is missing or can't be decrypted."""
+    """Reads an HSM node's secrets from the file `node.sealed`, and decrypts them with `seal`.
+
+    Blocking. Raises `SealError` if the file is missing or can't be decrypted.
+    """
     try:
         return _decoder.decode(open_bytes(read_sealed(data, disk), seal))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

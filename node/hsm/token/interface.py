@@ -44,14 +44,14 @@ NO_IMPORT_KEY: Final = "the token has no import key, perhaps after a restart: re
 
 
 class TokenKind(StrEnum):
-    """The kind of a token, fixed when the token is created."""
+    """Whether an HSM node keeps its keys in a PKCS #11 module or in software. Fixed when the token is created."""
 
     PKCS11 = "pkcs11"
     SOFTWARE = "software"
 
 
 class TokenError(Exception):
-    """A token operation failed. The message is one line for the officer and contains no secrets."""
+    """A token operation failed. The message is one line for the administrator and contains no secrets."""
 
 
 class TokenFailed(TokenError):
@@ -105,7 +105,7 @@ class MaskedKey(Struct, frozen=True, array_like=True):
 
 
 class KeyOperation(Struct, frozen=True, array_like=True):
-    """One operation with an application key. The caller has checked that the mechanism fits the key's type."""
+    """One operation with a crypto user's key. The caller has checked that the mechanism fits the key's type."""
 
     key: bytes
     key_type: KeyType
@@ -117,7 +117,7 @@ class KeyOperation(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class TokenStatus:
-    """A token's status, as reported to the officer."""
+    """The status of an HSM node's token (its key storage), as reported to the cluster's administrator."""
 
     kind: TokenKind
     label: str
@@ -226,25 +226,25 @@ class Token(Protocol):
         ...
 
     async def take_key(self, name: bytes, wrapped: bytes) -> None:
-        """Imports a wrapped tenant key as `name`. Does nothing if a key with this name exists.
+        """Unwraps a custom key store's AES key and stores it as `name`. Does nothing if that name exists.
 
         Raises `KeyNotAccepted` or `TokenFull`.
         """
         ...
 
     async def delete_key(self, name: bytes) -> None:
-        """Deletes a tenant key. Does nothing if the key doesn't exist."""
+        """Deletes a custom key store's AES key. Does nothing if the key doesn't exist."""
         ...
 
     async def keys(self) -> Sequence[bytes]:
-        """Returns the names of all tenant keys, sorted."""
+        """Returns the sorted names of the AES keys stored with `take_key`, such as those of custom key stores."""
         ...
 
     async def use(self, uses: Sequence[Use]) -> Sequence[bytes | TokenError]:
         """Performs a batch of encryptions and decryptions, and returns one result for each, in order.
 
-        A result is nonce 12 ‖ ciphertext ‖ tag 16, the plaintext, or a `KeyMissing`, `CiphertextRefused` or
-        `TokenFailed`.
+        An encryption's result is a 12-byte nonce, the ciphertext and a 16-byte tag. A decryption's result is the
+        plaintext. A failed operation's result is a `KeyMissing`, `CiphertextRefused` or `TokenFailed`.
         """
         ...
 
@@ -282,11 +282,11 @@ class Token(Protocol):
         ...
 
     async def delete_application_key(self, name: bytes) -> None:
-        """Deletes an application key. Does nothing if the key doesn't exist."""
+        """Deletes a crypto user's key. Does nothing if the key doesn't exist."""
         ...
 
     async def application_keys(self) -> Sequence[bytes]:
-        """Returns the names of all application keys, sorted."""
+        """Returns the names of all crypto users' keys in the token, sorted."""
         ...
 
     async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:

@@ -1,11 +1,11 @@
-"""The software token: keys in files, each sealed under the token's secret.
+"""The software token: a stand-in for an HSM device, which keeps keys in files encrypted under one secret.
 
 It is meant for simulations and for machines without a PKCS #11 module. The guarantees of `interface.py` hold only while
 the process is trusted: root on the machine can read the keys.
 
-    token.sealed              the masking keys
-    keys/<name>               a tenant key
-    application-keys/<name>   an application key
+    token.sealed              the masking keys, which wrap the other keys for replication
+    keys/<name>               a custom key store's AES key (a tenant key)
+    application-keys/<name>   a crypto user's key
 
 A key file contains its own name, so one file can't be substituted for another. Tenant keys are wrapped with AES key
 wrap (RFC 3394). The masking keys are packed and then wrapped with HPKE.
@@ -101,7 +101,10 @@ _named: msgspec.msgpack.Decoder[_Named] = msgspec.msgpack.Decoder(_Named)
 
 
 class SoftwareToken:
-    """A token that keeps its keys in sealed files. `Token` documents the methods. File writes are serialised."""
+    """A stand-in for an HSM device, which keeps its keys in encrypted files.
+
+    `Token` documents the methods. File writes are serialised.
+    """
 
     def __init__(
         self,
@@ -115,7 +118,7 @@ class SoftwareToken:
     ) -> None:
         """Sets up the token in `folder`, which `run` opens.
 
-        `secret` is the 32-byte key that seals the files. If the directory has no token yet, one is created.
+        `secret` is the 32-byte key that encrypts the files. If the directory has no token yet, one is created.
         """
         self._folder = folder
         self._files = SealedFiles(secret, disk=disk, entropy=entropy)

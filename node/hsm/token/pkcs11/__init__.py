@@ -12,5 +12,5 @@ objects.py     keys as token objects, and authentication of the node's own keys
 templates.py   the attributes that keep keys secret
 module.py      ctypes bindings for the module's functions; `cluster/wire/pkcs11.py` has the standard's constants
 
-The `application_*.py` modules do the same for application keys, and `oaep.py` fills a gap of some modules.
+The `application_*.py` modules do the same for crypto users' keys. `oaep.py` adds RSA-OAEP variants that a module lacks.
 """

@@ -67,7 +67,10 @@ _MISMATCH: Final = "the key wasn't wrapped under this cluster's masking key, or 
 
 
 class ApplicationKeyAdmin:
-    """Handles the application key calls of `messages.py`. Methods raise `TokenError`, or `Pkcs11Error` on a fault."""
+    """Handles a PKCS #11 worker's requests to manage crypto users' keys (see `messages.py`).
+
+    Methods raise `TokenError`, or `Pkcs11Error` if the token fails.
+    """
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token

@@ -1,4 +1,4 @@
-"""The PKCS #11 attributes that keep application keys secret. The rules of `templates.py` apply.
+"""The PKCS #11 attributes that keep crypto users' keys secret. The rules of `templates.py` apply.
 
 Keys are replicated by wrapping them under a *masking key*. A masking key's CKA_UNWRAP_TEMPLATE must fix the class and
 type of the unwrapped key. Otherwise an attacker could unwrap a private key as a secret key, and expose its value

@@ -299,10 +299,10 @@ class KeyAdmin:
             self._token.destroy(key)
 
     def take_key(self, call: TakeKey) -> Answer:
-        """Imports a tenant key without checking for duplicates, because SoftHSM's searches slow down with every key.
+        """Unwraps a custom key store's AES key, and stores it in the token.
 
-        If an earlier process was killed during the import, the new object may coexist with a complete or partial copy
-        of the same key.
+        It doesn't check for duplicates, because SoftHSM's searches slow down with every key. So if an earlier import
+        was interrupted, the new object may coexist with a complete or partial copy of the same key.
         """
         masking_key = self._require_masking_key(0)
         if len(call.wrapped) != WRAPPED_KEY_BYTES:

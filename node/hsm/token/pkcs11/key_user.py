@@ -1,4 +1,4 @@
-"""Encrypts and decrypts with tenant keys, in a worker process. A node runs several of these."""
+"""Encrypts and decrypts with custom key stores' AES keys, in one of an HSM node's PKCS #11 worker processes."""
 
 import os
 from collections.abc import Iterable

@@ -166,7 +166,7 @@ class Open(Call, frozen=True):
 
 
 class UseKeys(Call, frozen=True):
-    """Encrypts and decrypts with tenant keys. The response has one result for each operation."""
+    """Encrypts and decrypts with custom key stores' AES keys. The response has one result for each operation."""
 
     uses: tuple[Use, ...]
 
@@ -175,7 +175,7 @@ class UseKeys(Call, frozen=True):
 
 
 class Operate(Call, frozen=True):
-    """Performs operations with application keys. The response has one result for each."""
+    """Performs cryptographic operations with crypto users' keys. The response has one result for each operation."""
 
     operations: tuple[KeyOperation, ...]
 
@@ -261,13 +261,13 @@ class DeleteKey(Call, frozen=True):
 
 
 class ListKeys(Call, frozen=True):
-    """Lists the tenant keys. Tests each one, because a process killed during an import may have left a partial key."""
+    """Lists custom key stores' AES keys. Tests each one, because an interrupted import may have left a partial key."""
 
     seconds: ClassVar[float] = 300.0
 
 
 class ApplicationKeyCall(Call, frozen=True):
-    """Base class of the calls that `ApplicationKeyAdmin` handles."""
+    """Base class of the requests that manage crypto users' keys, which `ApplicationKeyAdmin` handles."""
 
 
 class MakeApplicationKey(ApplicationKeyCall, frozen=True):

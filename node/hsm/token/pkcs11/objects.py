@@ -1,10 +1,10 @@
-"""An open token, and authentication of the node's own keys in it.
+"""A session with a PKCS #11 token, and the check that a key in the token was stored by this HSM node.
 
-Anyone with the user PIN can add objects to the token, and could pass off a key that they know as the masking key or a
-tenant key. So the ID of each of the node's keys has two parts:
+Anyone with the user PIN can add objects to the token. They could pass off a key that they know as the cluster's
+key-wrapping key, or as a custom key store's key. So the CKA_ID of each of the node's keys has two parts:
 
-    proof 28   a nonce and the GCM tag of an empty message under the key; no other key can be found that verifies them
-    mark 16    an HMAC of the name and the proof, under a key that only the node has
+    proof (28 bytes)   a nonce and the GCM tag of an empty message under the key; no other key can be found to match
+    mark (16 bytes)    an HMAC of the key's name and the proof, under a secret that only the node has
 
 Objects without both are ignored. This also excludes partial keys left by a process that was killed during an import:
 SoftHSM stores the object first and its value afterwards. The proof doubles as a known-answer test that distinguishes a
@@ -165,9 +165,9 @@ class OpenToken:
         return self._found.get(label, [])
 
     def generations(self, label: str) -> list[int]:
-        """Returns the rotation numbers (generations) of the cached masking keys with this label, newest first.
+        """Returns the generation numbers of the cached masking (key-wrapping) keys with this label, newest first.
 
-        Generation 0 is labelled `label`, and generation N `label/N`.
+        The original key is generation 0, and is labelled `label`. The key from the Nth rotation is labelled `label/N`.
         """
         found = []
         for each in self._found:
@@ -237,13 +237,13 @@ class OpenToken:
         raise KeyMissing(f"the token has no key {name.hex()}")
 
     def tenant_keys(self) -> set[bytes]:
-        """Returns the names of all tenant keys that pass verification."""
+        """Returns the names of custom key stores' AES keys in the token, if this node verifiably stored them."""
         self.look()
         names = {name: found for label, found in self._found.items() if (name := _name(label))}
         return {name for name, found in names.items() if any(self._verified(key, name) for key in found)}
 
     def application_keys(self) -> list[tuple[KeyType, bytes]]:
-        """Returns the type and name of each object that is labelled as an application key, without verifying it."""
+        """Returns the type and name of each object that is labelled as a crypto user's key, without verifying it."""
         self.look()
         types = {str(key_type): key_type for key_type in KeyType}
         parts = (label.partition(" ") for label in self._found)
@@ -374,7 +374,7 @@ def _log_in(module: Module, slot: int, session: int, user: int, pin: bytes) -> N
 
 
 def _name(label: str) -> bytes | None:
-    """Returns the tenant key name that the label encodes, or None if the label belongs to another object."""
+    """Decodes a key's name from its hexadecimal PKCS #11 label. Returns None if the label has any other format."""
     try:
         name = bytes.fromhex(label)
     except ValueError:

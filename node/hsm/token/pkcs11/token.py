@@ -3,8 +3,8 @@
 The node calls the module only in worker processes. They form four pools, so that slow work in one delays no other:
 
     keeper              stores and deletes keys, generates all but RSA keys, and acts as the security officer
-    key_users           encrypt and decrypt with tenant keys
-    application_users   use application keys; started once there are any
+    key_users           encrypt and decrypt with custom key stores' AES keys
+    application_users   use crypto users' keys; started once there are any
     generator           generates RSA keys and unwraps users' imports; started on demand
 
 All state lives in the token. This module only caches the key names, which it reads at startup.
