@@ -104,8 +104,8 @@ def aws_unit(address: str, key_id: str, access_key_id: str, secret: str) -> byte
     return aws_request(address, "Encrypt", body, Credentials(access_key_id, secret))
 
 
-def aws_request(address: str, operation: str, body: bytes, credentials: Credentials) -> bytes:
-    """Returns a signed HTTP request for any KMS operation."""
+def aws_request(address: str, operation: str, body: bytes, credentials: Credentials, *, token: str = "") -> bytes:
+    """Returns a signed HTTP request for any KMS operation. Temporary credentials need their session `token`."""
     headers = signed_headers(
         credentials,
         service="kms",
@@ -114,5 +114,6 @@ def aws_request(address: str, operation: str, body: bytes, credentials: Credenti
         target=f"TrentService.{operation}",
         body=body,
         wall_ns=time.time_ns(),
+        token=token,
     )
     return encode_request(headers, body)

@@ -27,15 +27,25 @@ READ_BYTES: Final = 65_536
 
 
 def signed_headers(
-    credentials: Credentials, *, service: str, region: str, host: str, target: str, body: bytes, wall_ns: int
+    credentials: Credentials,
+    *,
+    service: str,
+    region: str,
+    host: str,
+    target: str,
+    body: bytes,
+    wall_ns: int,
+    token: str = "",
 ) -> dict[str, str]:
     """Returns the signed headers of a JSON request to an AWS service, including the Authorization header.
 
     `service` is the name in the credential scope (`kms`), `target` is the operation with its prefix
-    (`TrentService.Encrypt`), and `wall_ns` is the current time.
+    (`TrentService.Encrypt`), and `wall_ns` is the current time. `token` is the session token of temporary credentials.
     """
     date = datetime.fromtimestamp(wall_ns // SECOND, UTC).strftime("%Y%m%dT%H%M%SZ")
     signed = {"content-type": CONTENT_TYPE, "host": host, "x-amz-date": date, "x-amz-target": target}
+    if token:
+        signed = dict(sorted({**signed, "x-amz-security-token": token}.items()))
     names = ";".join(signed)
     lines = "".join(f"{name}:{value}\n" for name, value in signed.items())
     canonical = f"POST\n/\n\n{lines}\n{names}\n{sha256(body).hexdigest()}"

@@ -55,10 +55,8 @@ class ClosedLoop:
         if caller is not None:
             secrets = caller.access_key_id, caller.secret_access_key
         if api == "aws":
-            unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets))
-            if is_temporary(secrets[0]):
-                header = f"\r\nx-amz-security-token: {session_token(secrets[1].encode())}\r\n"
-                unit = unit.replace(b"\r\n", header.encode(), 1)
+            token = session_token(secrets[1].encode()) if is_temporary(secrets[0]) else ""
+            unit = aws_request(address, operation, msgspec.json.encode(request), Credentials(*secrets), token=token)
             count, sockets = count_http_responses, [connect(address, tls=False) for _ in range(connections)]
         else:
             unit = native_frame(operation, request)
