@@ -144,7 +144,7 @@ class ApplicationKeys:
         return await self._others.may_lack_objects()
 
     def visible(self, account: Account, name: bytes) -> ObjectInfo:
-        """Describes an object that the account owns, or a key that is shared with it."""
+        """Describes a key, certificate or data object that the HSM user `account` owns, or a key shared with it."""
         if owner_of(self._find(account, name)) != account and name not in self._shared.of(account):
             raise _not_found(name)
         return self._describe(account, name)

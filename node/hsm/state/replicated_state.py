@@ -472,7 +472,7 @@ class ReplicatedState:
         return () if state is None else state.azs
 
     async def note_copies(self, records: Iterable[Fact], az: str) -> None:
-        """Notes that a member in `az` has the keys among `records` on disk.
+        """Notes that a member in `az` has stored `records` on its disk. Only the records that hold keys are tracked.
 
         Every member tracks which AZs have each key, so that this information survives the loss of the key's creator.
         """
