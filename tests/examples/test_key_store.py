@@ -69,6 +69,6 @@ def test_a_tenant_gets_from_nothing_to_a_backed_up_key(tmp_path):
         variables = {"PATH": path, "HOME": str(tmp_path), "KEYCLUSTER_ENDPOINTS": str(region.endpoints_file)}
         reader = Reader(tmp_path, variables, stack)
         count = follow_guide(PAGE, reader.run)
-        assert f"These {count} commands" in (ROOT / "docs" / PAGE).read_text()
+        assert f"these {count} commands" in (ROOT / "docs" / PAGE).read_text()
         round_trip = "echo hello | keycluster data encrypt --key alias/payments | keycluster data decrypt"
         assert reader.run(round_trip, "workstation") == "hello\n"
