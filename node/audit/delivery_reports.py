@@ -78,7 +78,7 @@ class DeliveryReporter:
         """Returns a report if one is due. Raises OSError."""
         consensus = self._consensus
         now, clock = consensus.cluster_time(), load_clock(consensus.view)
-        if now is None or clock is None or not consensus.may_serve():  # Without a lease, the journal may be stale.
+        if now is None or clock is None or not consensus.has_lease():  # Without a lease, the journal may be stale.
             return None
         if clock.era != self._era:  # Cluster time was set back, so earlier polls may be dated in the future.
             self._era, self._recorded, self._delivered = clock.era, _Watermark(), _Watermark()

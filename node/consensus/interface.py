@@ -153,6 +153,10 @@ class Consensus(ServerConsensus, Protocol):
         """The current leader, or None if this node doesn't know of one."""
         ...
 
+    def has_lease(self) -> bool:
+        """Like `may_serve`, but for periodic work: it doesn't count as a request, so an idle node stays idle."""
+        ...
+
     def watch_leader(self, callback: Callable[[], None]) -> None:
         """Registers `callback` to be called after every later change of the leader or the term."""
         ...

@@ -207,6 +207,9 @@ class Proposals:
         if self._replica.settled_index < index:
             await self._reads.waiter_at(index).wait()
 
+    def has_lease(self) -> bool:
+        return not self._retires and self._replica.may_serve(self._clock.now())
+
     async def copy_state(self, path: Path) -> StateCopy:
         if self._copy_state is None:
             raise NoSpaceForCopy

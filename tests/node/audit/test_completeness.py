@@ -97,7 +97,7 @@ def test_nothing_is_claimed_before_the_upgrade():
 
 def test_a_report_waits_for_every_segment_and_every_unrecorded_write():
     region, queued = TwoNodes(), {}
-    consensus = SimpleNamespace(view=region.state, cluster_time=lambda: queued["now"] * SECOND, may_serve=lambda: True)
+    consensus = SimpleNamespace(view=region.state, cluster_time=lambda: queued["now"] * SECOND, has_lease=lambda: True)
 
     async def journal():
         return queued["journal"]
