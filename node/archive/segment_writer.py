@@ -41,7 +41,7 @@ URGENT_INTERVAL_S: Final = 0.05
 """The shortest time between segments while new key material waits for the archive, or there is a backlog."""
 STAND_IN_S: Final = (2.0, 2.5)
 QUIET_ENTRIES_MAX: Final = 720
-"""The number of periodic clock entries after which an idle region archives them, which is hourly."""
+"""The number of periodic entries, mostly clock ticks, after which an idle region archives them: about hourly."""
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 2.0
 LOOK_EVERY_S: Final = 5.0

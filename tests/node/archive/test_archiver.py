@@ -32,7 +32,8 @@ def test_an_idle_region_writes_one_segment_an_hour(monkeypatch):
 
     async def body(scene):
         (node,) = scene.region.up()
-        await scene.restart(node, audit=replace(node.config.audit, digest_seconds=3_600))
+        # The default intervals. At the simulator's, reports of audit deliveries would be as frequent as ticks.
+        await scene.restart(node, audit=replace(node.config.audit, deliver_seconds=300, digest_seconds=3_600))
         await trio.sleep(45)  # The audit trail records the set-up.
         before = len(scene.store.objects)
         await trio.sleep(110)
