@@ -79,6 +79,8 @@ class BackupProducer:
         self._disk = disk
         self._backup: Backup | None = None
         self._turn = trio.Lock()
+        """Guards the file. The cleanup holds it too, so it doesn't show whether another backup is under way."""
+        self._beginning = trio.Lock()
 
     def seal(self, key: RecoveryKey, *, replaces: bytes) -> SetRecoveryKey:
         """Builds the command that sets `key` as the region's recovery key. See `seal_recovery_key`."""
@@ -88,9 +90,9 @@ class BackupProducer:
 
     async def begin(self, *, with_region_id: bool = False, with_era: bool = False, with_fork: bool = False) -> Backup:
         """Starts a backup by copying the current state. Raises KmsError."""
-        if self._turn.locked() or (self._backup is not None and self._is_fetched(self._backup)):
+        if self._beginning.locked() or (self._backup is not None and self._is_fetched(self._backup)):
             raise ConflictException("Another backup is being fetched from this node: try another node, or retry later")
-        async with self._turn:
+        async with self._beginning, self._turn:
             await self._erase()
             if not self._consensus.may_serve():
                 raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")

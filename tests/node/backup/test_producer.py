@@ -124,6 +124,24 @@ async def test_the_next_backup_needn_t_wait_for_one_that_is_done(maker: BackupPr
             await maker.read(backup_id, number)
 
 
+async def test_only_another_backup_is_a_conflict(maker: BackupProducer) -> None:
+    """A caller waits while the previous copy is erased, but not while another caller's copy is made."""
+
+    async def begin_during(other):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(other)
+            while not maker._turn.locked():  # noqa: ASYNC110  # The lock has no event for that.
+                await trio.lowlevel.checkpoint()
+            try:
+                return await maker.begin()
+            except ConflictException:
+                return None
+
+    assert await begin_during(maker.begin) is None
+    await maker.discard()
+    assert await begin_during(maker.discard) is not None
+
+
 def no_room(consensus: CopyingConsensus) -> None:
     consensus.has_room = False
 
