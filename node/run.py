@@ -86,10 +86,12 @@ class Node:
         retention: LogRetention = DEFAULT_RETENTION,
         config_file: Path | None = None,
         variables: NodeVariables | None = None,
+        commit: str | None = None,
     ) -> None:
         """With `config_file`, the node tests itself, records its settings, and accepts changes of its seals.
 
-        `variables` are those of `environment`, which the node then reloads.
+        `variables` are those of `environment`, which the node then reloads. `commit` is the Git commit that the node
+        reports in its status and metrics.
         """
         self.config = config
         self._network = environment.network
@@ -140,7 +142,7 @@ class Node:
         self.archiver = self._wire_archive(stores, environment)
         """None if the node has no `[archive]` setting."""
         self._self_test: SelfTest | None = None
-        self._release = _running_release()
+        self._release, self._commit = _running_release(), commit
         self.duties: NodeServices = NodeServices(
             config,
             environment=environment,
@@ -323,6 +325,7 @@ class Node:
             audit_unsigned_since=unsigned / SECOND if unsigned else None,
             stores_verified=self.member.upkeep.verified_at / SECOND,
             release=self._release,
+            commit=self._commit,
             awaits_confirmation=region is not None and bool(region.held_before),
             inspection=inspection,
             is_testing=test is not None and test.is_testing,
@@ -356,6 +359,7 @@ class Node:
             return MetricsSnapshot(
                 self.config,
                 release=self._release,
+                commit=self._commit,
                 member=self.member,
                 server=self.request_server,
                 duties=self.duties,

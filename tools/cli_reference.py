@@ -28,7 +28,8 @@ _PAGE: Final = """\
 # CLI reference
 
 This page lists every `keycluster` command. `keycluster help COMMAND` prints the same information, and
-`keycluster --version` prints the release. Commands marked "Linux only" run a node or need its code; all others also
+`keycluster --version` prints the release and the Git commit that it was built from.
+Commands marked "Linux only" run a node or need its code; all others also
 work on macOS and Windows.
 
 | group | commands |

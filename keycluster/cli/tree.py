@@ -84,19 +84,21 @@ CUSTODY_COMMANDS: Final = (
 
 
 class _Version(argparse.Action):
-    """Prints the version. It is looked up only then, because that is slow."""
+    """Prints the version and the commit. They are looked up only then, because that is slow."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
         from importlib.metadata import version
 
-        print(f"keycluster {version('keycluster')}")
+        from keycluster.node.system.commit import running_commit
+
+        print(f"keycluster {version('keycluster')} (commit {running_commit() or 'unknown'})")
         parser.exit()
 
 
 def build_parser(command_line: Sequence[str] | None = None) -> RootParser:
     """Returns a parser for all commands, or one that is good only for `command_line` and much faster to build."""
     parser = RootParser(prog="keycluster", description=DESCRIPTION, epilog=EPILOG)
-    parser.add_argument("-V", "--version", action=_Version, nargs=0, help="show the version and exit")
+    parser.add_argument("-V", "--version", action=_Version, nargs=0, help="show the version and commit, and exit")
     parser.set_defaults(failed=1, root_parser=parser)
     parser.complete_words = set(SUMMARIES) if command_line is None else _needed_words(command_line)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True, parser_class=Parser)

@@ -61,6 +61,10 @@ class NodeHealth:
         return None if self.condition is None else self.condition.release
 
     @property
+    def commit(self) -> str | None:
+        return None if self.condition is None else self.condition.commit
+
+    @property
     def pending_release(self) -> str | None:
         """The installed release, if the node doesn't run it yet."""
         installed = None if self.inspection is None else self.inspection.installed_release

@@ -43,8 +43,10 @@ from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.variables import check_variables
 from keycluster.node.storage.data_directory import DROPPED_NAME, Stores, holds_node, is_dropped, lock_data, open_stores
 from keycluster.node.system.children import RealChildren, outlive_children
+from keycluster.node.system.commit import running_commit
 from keycluster.node.system.environment import MountedDisk, RealDisk, real_environment
 from keycluster.node.system.hardening import Hardening
+from keycluster.node.system.installation import build_on_disk
 from keycluster.node.system.known_addresses import keep_addresses
 from keycluster.node.system.memory_budget import divide_memory
 from keycluster.node.system.mounts import require_mount
@@ -129,6 +131,7 @@ def open_node(
                 hardening=replace(hardening, seal_warning=folder.seal_warning),
                 config_file=config_file,
                 variables=variables,
+                commit=running_commit(),
             )
         except (SealError, StoreError, ObjectStoreUnfit) as error:
             raise CommandFailed(str(error)) from None
@@ -137,7 +140,7 @@ def open_node(
 
 def _children(config: NodeConfig, environment: Environment, logging: Logging) -> RealChildren:
     python = [sys.executable, "-P", "-m", REQUEST_SERVER_MODULE]  # -P: don't import from the working directory.
-    command = [*python, version("keycluster"), logging.level, "json" if logging.json else "text"]
+    command = [*python, build_on_disk(), logging.level, "json" if logging.json else "text"]
     return RealChildren(command, data=config.data, network=cast(RealNetwork, environment.network), log=logging.file)
 
 
@@ -212,7 +215,7 @@ def _unseal(config: NodeConfig, environment: Environment, *, waits: bool) -> Uns
 
 async def run_node(node: Node) -> None:
     """Runs the node until SIGINT or SIGTERM. Raises CommandFailed after a fatal error."""
-    log.info("node starts", release=version("keycluster"), compiled=IS_COMPILED)
+    log.info("node starts", release=version("keycluster"), commit=running_commit(), compiled=IS_COMPILED)
     try:
         await run_until_signal(node, node.member.consensus.may_serve)
     except BaseExceptionGroup as group:

@@ -15,9 +15,9 @@ def main(release: str, *words: str) -> int:
 
     harden()
     exclude_unused_packages()
-    from importlib.metadata import version
+    from keycluster.node.system.installation import build_on_disk
 
-    if version("keycluster") != release:
+    if build_on_disk() != release:
         print(f"keycluster: the node runs {release}, and another release is installed: restart it", file=sys.stderr)
         return 1
     return _serve(*words)

@@ -68,9 +68,9 @@ def _requests(seen: "MetricsSnapshot") -> Iterator[tuple[Labels, float]]:
 METRICS: Final = (
     _each(
         "node_info",
-        "Always 1. The labels identify the node and its release",
-        ("region", "node", "az", "release"),
-        lambda seen: {(seen.config.region, seen.config.node, seen.config.az, seen.release): 1},
+        "Always 1. The labels identify the node, its release and the commit of its code",
+        ("region", "node", "az", "release", "commit"),
+        lambda seen: {(seen.config.region, seen.config.node, seen.config.az, seen.release, seen.commit): 1},
     ),
     _one(
         "ready", "1 if the node can serve reads and writes, as reported by `/ready`", lambda seen: not seen.not_ready()

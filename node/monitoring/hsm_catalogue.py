@@ -67,9 +67,9 @@ def _gauges(
 HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
     Metric(
         PREFIX + "node_info",
-        "Always 1. The labels identify the member, its kind of token and its release",
+        "Always 1. The labels identify the member, its kind of token, its release and the commit of its code",
         Kind.GAUGE,
-        ("node", "az", "token", "release"),
+        ("node", "az", "token", "release", "commit"),
         lambda now: {now.identity: 1},
     ),
     _gauge("ready", "1 if the member can serve requests, as reported by `/ready`", lambda now: now.is_ready),

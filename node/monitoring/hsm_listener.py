@@ -20,6 +20,7 @@ from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
 from keycluster.node.monitoring.listener import MetricsListener
 from keycluster.node.seals.monitor import SealHealth
 from keycluster.node.settings.listeners import MetricsConfig
+from keycluster.node.system.commit import running_commit
 
 DISK_S_MAX: Final = 1.0
 
@@ -57,7 +58,7 @@ class HsmListener(MetricsListener):
         self._log = node.log
         self._backups = node.backups
         self._upkeep = node.upkeep
-        self._release = version("keycluster")
+        self._release, self._commit = version("keycluster"), running_commit() or "unknown"
         self._tls = node.tls
         self._started_s = self._clock.wall() / SECOND
 
@@ -85,7 +86,7 @@ class HsmListener(MetricsListener):
         synced, uptime_s = self._others.synced_at, now_s - self._started_s
         backups = self._backups.status()
         return HsmSnapshot(
-            identity=(sharing.me.node, sharing.me.az, token.kind.value, self._release),
+            identity=(sharing.me.node, sharing.me.az, token.kind.value, self._release, self._commit),
             is_ready=is_ready,
             is_token_failing=bool(token.trouble),
             is_log_failing=bool(self._log.trouble),

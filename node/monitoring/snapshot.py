@@ -54,6 +54,7 @@ class MetricsSnapshot:
         config: NodeConfig,
         *,
         release: str,
+        commit: str | None,
         member: Member,
         server: RequestServer,
         duties: NodeServices,
@@ -69,6 +70,7 @@ class MetricsSnapshot:
         self.duties = duties
         self.others = others
         self.release = release
+        self.commit = commit or "unknown"
         self.member = member
         self.server = server
         self.now = clock.now()

@@ -4,9 +4,7 @@ If both are unchanged, the same spec gives the same trace. The commit is recorde
 """
 
 import hashlib
-import os
 import platform
-import subprocess
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import metadata
@@ -16,6 +14,7 @@ from typing import Final
 import apsw
 
 import keycluster
+from keycluster.node.system.commit import run_git
 
 LAYERS: Final = ("client", "cluster", "node", "simulations")
 """The packages whose code determines a run."""
@@ -86,25 +85,8 @@ def commit() -> str:
     """The commit of the package's checkout, or its version if it isn't in one."""
     folder = Path(keycluster.__file__).resolve().parent
     # If the package is installed inside another project's checkout, that repository doesn't track it.
-    if _git(folder, "ls-files", "--error-unmatch", "__init__.py"):
-        described = _git(folder, "describe", "--always", "--dirty")
+    if run_git(folder, "ls-files", "--error-unmatch", "__init__.py"):
+        described = run_git(folder, "describe", "--always", "--dirty")
         if described:
             return described
     return f"version {metadata.version('keycluster')}"
-
-
-def _git(folder: Path, *words: str) -> str:
-    """Returns git's output, or "" if git is missing or finds no repository that it trusts."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
-    try:
-        done = subprocess.run(  # noqa: S603
-            ["git", "--no-optional-locks", "-C", str(folder), *words],  # noqa: S607  # Uses the git on the user's PATH.
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            env=environment,
-            timeout=GIT_S,
-            check=True,
-        )
-    except (OSError, subprocess.SubprocessError):
-        return ""
-    return done.stdout.decode(errors="replace").strip()

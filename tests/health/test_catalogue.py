@@ -5,6 +5,7 @@ import shlex
 from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace as replace_struct
 
 from keycluster.cli.tree import build_parser
 from keycluster.cluster.wire.admin import (
@@ -120,6 +121,20 @@ def test_an_older_release_passes_no_check_that_it_cannot_answer():
     }
     assert found["upgrade"].outcome == "warning"
     assert found["state"].findings[0].problem == "its own words"
+
+
+def test_nodes_of_one_release_must_run_one_commit():
+    def running(*commits):
+        return results(
+            *(
+                status(name, condition=replace_struct(status(name).condition, commit=commit))
+                for name, commit in zip(NAMES, commits, strict=True)
+            )
+        )
+
+    assert running("a1", "a1", "a1") == {}
+    [finding] = running("a1", "a1", "b2")["upgrade"].findings
+    assert finding.problem == "the nodes run different commits of one release: n1 a1, n2 a1, n3 b2"
 
 
 CASES = [

@@ -1,6 +1,7 @@
 """Metrics of real nodes under load, read directly and by Prometheus if it is installed."""
 
 import json
+import re
 import subprocess
 import time
 import urllib.request
@@ -31,6 +32,11 @@ def values(node: NodeEndpoint) -> dict[tuple[str, ...], float]:
         for family in text_string_to_metric_families(read(node))
         for sample in family.samples
     }
+
+
+def test_a_node_names_its_commit(region: DevRegion) -> None:
+    head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=Path(__file__).parent, text=True).strip()
+    assert re.search(f'(?m)^keycluster_node_info.*commit="{head}(-dirty)?"', read(region.nodes()[0]))
 
 
 async def test_nodes_tell_what_they_did_but_not_for_whom(region: DevRegion) -> None:

@@ -182,6 +182,8 @@ class NodeCondition(Shape, frozen=True, kw_only=True):
     """The time of the last verification that the node's log and state passed. Absent before release 0.5.0."""
     release: str | None = None
     """The release that the node runs. Absent before release 0.5.0."""
+    commit: str | None = None
+    """The Git commit of the node's code, followed by `-dirty` if it had uncommitted changes. Absent if unknown."""
     awaits_confirmation: bool = False
     """Whether the region was restored or rolled back, and is not ready for applications until ConfirmRestore."""
 

@@ -24,6 +24,7 @@ from keycluster.cluster.wire.admin import NodeStatusResponse, RegionLink
 from keycluster.health.catalogue import problems
 from keycluster.health.checks.availability import UNSEAL, restart_warning
 from keycluster.health.region import NodeHealth
+from keycluster.node.system.commit import abbreviate
 
 
 @dataclass(slots=True)
@@ -138,6 +139,7 @@ class RegionView(RegionReports):
             "trouble": answer.trouble or None,
             "sealed": node.is_sealed,
             "release": node.release,
+            "commit": node.commit,
             "pending_release": node.pending_release,
             "applied_index": status.applied_index if status is not None else None,
             "lease": status is not None and status.serving,
@@ -227,8 +229,13 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
         version,
         _audit(node),
         _processes(node["request_servers"]),
-        (node["release"] or "-") + (" (restart due)" if node["pending_release"] else ""),
+        _release(node),
     ]
+
+
+def _release(node: Mapping[str, Any]) -> str:
+    commit = f" {abbreviate(node['commit'])}" if node["commit"] else ""
+    return f"{node['release'] or '-'}{commit}{' (restart due)' if node['pending_release'] else ''}"
 
 
 def _processes(servers: Sequence[Mapping[str, Any]]) -> str:

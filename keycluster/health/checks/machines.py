@@ -51,10 +51,14 @@ def disks(region: RegionHealth) -> Iterator[Finding]:
 def releases(region: RegionHealth) -> Iterator[Finding]:
     """Different region versions, and `hold_version`, are in the nodes' own warnings."""
     running = {node.id: node.release for node in region.nodes if node.status is not None}
+    commits = {node.id: node.commit for node in region.nodes if node.commit}
+    remedy = "Install one release on all machines, and restart one node at a time."
     if len(set(running.values())) > 1:
         each = ", ".join(f"{node} {release or 'one before 0.5.0'}" for node, release in running.items())
-        remedy = "Install one release on all machines, and restart one node at a time."
         yield Finding(Severity.WARNING, f"the nodes run different releases: {each}", remedy)
+    elif len(set(commits.values())) > 1:
+        each = ", ".join(f"{node} {commit}" for node, commit in commits.items())
+        yield Finding(Severity.WARNING, f"the nodes run different commits of one release: {each}", remedy)
     elif None in running.values():
         yield Finding(Severity.UNKNOWN, "nodes before release 0.5.0 don't report theirs", "Upgrade them.")
     for node in region.nodes:

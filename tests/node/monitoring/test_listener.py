@@ -65,6 +65,7 @@ async def monitored(folder: Path, *, looks: Callable[[], None] = lambda: None) -
             return MetricsSnapshot(
                 node.config,
                 release="1.2.3",
+                commit=None,
                 member=node.member,
                 server=node.request_server,
                 duties=node.duties,

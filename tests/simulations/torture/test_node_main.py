@@ -32,4 +32,4 @@ def test_the_rest_of_the_command_line_is_keycluster_s() -> None:
         timeout=30,
         check=True,
     )
-    assert done.stdout.strip() == f"keycluster {version('keycluster')}"
+    assert done.stdout.startswith(f"keycluster {version('keycluster')} ")

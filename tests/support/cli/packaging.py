@@ -1,6 +1,7 @@
 """The files that a wheel is built from."""
 
 import shutil
+import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -15,3 +16,9 @@ def copy_sources(to: Path, *more: str) -> None:
             shutil.copytree(ROOT / name, to / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy(ROOT / name, to / name)
+
+
+def commit_all(checkout: Path) -> str:
+    """Commits all files of a directory, in a new repository if it has none, and returns the commit."""
+    commit = "git init -q && git add . && git -c user.name=test -c user.email=test@example.net commit -qm sources"
+    return subprocess.check_output(["sh", "-c", f"{commit} && git rev-parse HEAD"], cwd=checkout, text=True).strip()
