@@ -8,7 +8,7 @@ INSTALLED := $(VENV)/.installed
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo wheels package sim lint api lock programs clean
+.PHONY: demo wheels package release sim lint api lock programs clean
 .PHONY: test test-slow test-all test-compiled test-integrations test-nightly test-nightly-tier test-planted test-full
 
 demo: $(INSTALLED)
@@ -75,7 +75,7 @@ test-full: test-programs iam-simulate minio
 WHEEL = PYTHONWARNINGS=ignore $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --wheel-dir wheels
 
 wheels: $(INSTALLED)
-	@# Setuptools would pack what an earlier build has left there.
+	@# Setuptools would reuse the machine code of an earlier build.
 	rm -rf build
 	$(WHEEL) --require-hashes --requirement runtime.lock
 	$(WHEEL) --no-deps --no-build-isolation .
@@ -91,6 +91,11 @@ package: $(INSTALLED)
 	$(MAKE) wheels
 	$(WHEEL) --require-hashes --requirement deploy/extras.lock
 	$(BIN)/python -m tools.package --revision $(REVISION)
+
+# Builds in dist/release/ the wheels, the source distribution, the Debian package with its SBOM, the chart and their
+# checksums. Needs helm. docs/operate/release.md says how to reproduce and verify them.
+release:
+	@/usr/bin/python3 -I tools/release.py --revision $(REVISION)
 
 # Runs fresh seeds of both simulators for three minutes, and shrinks failures for up to one more. Failures are left in
 # simulation-failures/, with the command that repeats them.
@@ -140,6 +145,8 @@ lock: $(INSTALLED)
 	$(BIN)/pip-compile --quiet --extra s3 --extra aws --extra kubernetes --extra console --extra yaml \
 		--generate-hashes --allow-unsafe --strip-extras \
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/extras.lock pyproject.toml
+	$(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --strip-extras --upgrade \
+		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/release.lock deploy/release.in
 
 # Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
 programs: .programs/.installed .programs/node_modules/.installed .programs/python-pkcs11/.installed

@@ -74,8 +74,10 @@ def _install(environment: Path, wheels: Path) -> str:
     """Creates a virtual environment that works at any path, and returns Keycluster's version."""
     libraries = environment / "lib" / PYTHON / "site-packages"
     pip = ("install", "--quiet", "--disable-pip-version-check", "--no-compile", "--no-index", "--find-links", wheels)
-    _run(sys.executable, "-m", "pip", *pip, "--target", libraries, *(f"keycluster[{extra}]" for extra in EXTRAS))
-    shutil.rmtree(libraries / "bin")  # Those scripts name this machine's Python.
+    wanted = [f"keycluster[{extra}]" for extra in EXTRAS]
+    # Isolated, because PIP_FIND_LINKS could offer newer versions than the pinned ones.
+    _run(sys.executable, "-m", "pip", "--isolated", *pip, "--target", libraries, *wanted)
+    _remove_scripts(libraries)
     _write(environment / "pyvenv.cfg", f"home = {SYSTEM_PYTHON.parent}\ninclude-system-site-packages = false\n")
     (environment / "bin").mkdir()
     (environment / "bin/python").symlink_to(SYSTEM_PYTHON)
@@ -84,6 +86,14 @@ def _install(environment: Path, wheels: Path) -> str:
     _run(SYSTEM_PYTHON, "-I", "-m", "compileall", *compiling, libraries)
     [installed] = distributions(name="keycluster", path=[str(libraries)])
     return installed.version
+
+
+def _remove_scripts(libraries: Path) -> None:
+    """Removes the scripts that pip wrote, and their checksums, because they have the path of the build's Python."""
+    shutil.rmtree(libraries / "bin")
+    for record in libraries.glob("*.dist-info/RECORD"):
+        lines = record.read_text().splitlines(keepends=True)
+        record.write_text("".join(line for line in lines if not line.startswith("../../bin/")))
 
 
 def _describe(root: Path, *, version: str, architecture: str) -> None:

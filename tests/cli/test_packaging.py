@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from keycluster.cli.common.installation import TEMPLATES
-from tests.support.cli.packaging import ROOT, copy_sources
+from tests.support.cli.packaging import ROOT, commit_all, copy_sources
 from tests.support.region.dev_region import dev_region
 
 LAYERS = {"cli", "client", "cluster", "console", "health", "kubernetes", "node", "review", "simulations"}
@@ -27,6 +27,9 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with a wheel and a source distribution, built from a copy of the checkout."""
     copy = tmp_path_factory.mktemp("copy")
     copy_sources(copy)
+    commit_all(copy)
+    (copy / "build/lib/keycluster").mkdir(parents=True)
+    (copy / "build/lib/keycluster/left_by_an_earlier_build.py").touch()
     done = subprocess.run(
         [sys.executable, "-c", "from setuptools import build_meta as b; b.build_wheel('.'); b.build_sdist('.')"],
         cwd=copy,
@@ -97,6 +100,15 @@ def test_the_source_distribution_is_whole(built: Path) -> None:
 
 
 @pytest.mark.slow
+def test_builds_record_the_commit_and_leave_the_checkout_alone(built: Path) -> None:
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=built)
+    with zipfile.ZipFile(next(built.glob("*.whl"))) as wheel, tarfile.open(next(built.glob("*.tar.gz"))) as sources:
+        assert wheel.read("keycluster/COMMIT") == commit
+        assert sources.extractfile(f"{sources.getnames()[0]}/keycluster/COMMIT").read() == commit
+    assert not subprocess.check_output(["git", "diff"], cwd=built)
+
+
+@pytest.mark.slow
 def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
     """With core.symlinks=false, Git writes a link's target into a plain file."""
     for name in ("setup.py", "pyproject.toml", "README.md"):
@@ -140,12 +152,14 @@ def test_users_get_ranges_and_developers_pins() -> None:
     for requirement in [*project["dependencies"], *project["optional-dependencies"]["dev"]]:
         assert f"\n{Requirement(requirement).name.lower()}==" in f"\n{locked}"
     assert locked.count("--hash=sha256:") > locked.count("==")
-    pins, runtime_pins, image_pins = (
+    pins, runtime_pins, image_pins, release_pins = (
         {line.partition(" ")[0] for line in (ROOT / name).read_text().splitlines() if "==" in line}
-        for name in ("requirements.lock", "runtime.lock", "deploy/extras.lock")
+        for name in ("requirements.lock", "runtime.lock", "deploy/extras.lock", "deploy/release.lock")
     )
     assert len(project["dependencies"]) <= len(runtime_pins) < len(pins)
     assert runtime_pins < image_pins < pins
+    names = [pin.partition("==")[0] for pin in pins | release_pins]
+    assert len(names) == len(set(names)), "a release would be built with other versions than were tested"
 
 
 def test_the_pins_install_on_the_oldest_supported_python() -> None:
