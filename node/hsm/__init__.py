@@ -10,8 +10,6 @@ The layers, highest first (`pyproject.toml` has the contracts):
     kmip/, custody/, applications/, users, keys, membership
                                 its request handlers; `custody/` also has formats that both sides use
     state/                      a member's stored state and its replication
-    tenant, ca_chain, facts, config
-                                the tenant's CAs, signed records and the node's settings
-    link_client                 the client of a member's link port, which KMS nodes use too
+    tenant, config              the tenant's CA and the node's settings
     token/                      the devices that hold keys
 """

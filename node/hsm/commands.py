@@ -75,7 +75,6 @@ from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.facts import RecordRefused, has_key
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.membership import MembershipCommands
@@ -86,6 +85,7 @@ from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm.users import Users
+from keycluster.node.hsm_protocol.facts import RecordRefused, has_key
 
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,

@@ -19,12 +19,12 @@ from keycluster.cluster.environment import Clock
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
-from keycluster.node.hsm.facts import KMIP_KEY, RecordId, content_of, masking_generation, material_name
 from keycluster.node.hsm.state.certificates import Lookup
 from keycluster.node.hsm.state.member_reports import reported_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token, TokenError
+from keycluster.node.hsm_protocol.facts import KMIP_KEY, RecordId, content_of, masking_generation, material_name
 
 HELD: Final = b"held"
 """The `request_id` that marks new key material which mustn't encrypt until a backup and all members have it.

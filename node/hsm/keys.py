@@ -22,7 +22,6 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
 from keycluster.node.hsm.fresh_material import HELD, released
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
@@ -36,6 +35,7 @@ from keycluster.node.hsm.token.interface import (
     TokenFull,
     Use,
 )
+from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, masking_generation
 
 _CODES: Final = {
     KeyMissing: HsmCode.KEY_NOT_FOUND,

@@ -43,15 +43,6 @@ from keycluster.cluster.wire.hsm_officer import (
     UserStatus,
 )
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.facts import (
-    ACCESS_KINDS,
-    content_of,
-    is_kmip_object,
-    is_news,
-    is_restriction,
-    is_suspension,
-    without_key,
-)
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
@@ -63,6 +54,15 @@ from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT, undecided_updates
 from keycluster.node.hsm.token.interface import Token
+from keycluster.node.hsm_protocol.facts import (
+    ACCESS_KINDS,
+    content_of,
+    is_kmip_object,
+    is_news,
+    is_restriction,
+    is_suspension,
+    without_key,
+)
 from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"

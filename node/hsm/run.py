@@ -30,7 +30,6 @@ from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.custody.snapshots import SnapshotSource
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
-from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.keys import TenantKeys
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.host import KmipHost
@@ -52,6 +51,7 @@ from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
+from keycluster.node.hsm_protocol.facts import RecordSigner
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.storage.store_upkeep import StoreUpkeep

@@ -27,9 +27,9 @@ from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId, WallTime
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact
 from keycluster.cluster.wire.hsm_rotation import Rotation
-from keycluster.node.hsm.ca_chain import CaChain
-from keycluster.node.hsm.facts import RecordSigner, content_of
-from keycluster.node.hsm.link_client import HsmMember
+from keycluster.node.hsm_protocol.ca_chain import CaChain
+from keycluster.node.hsm_protocol.facts import RecordSigner, content_of
+from keycluster.node.hsm_protocol.link_client import HsmMember
 from keycluster.node.identity.pki import (
     Authority,
     AuthorityName,

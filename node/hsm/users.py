@@ -28,7 +28,6 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spr
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.state.member_reports import new_restriction
@@ -36,6 +35,7 @@ from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.user_records import NO_EPOCH, U, account_permission, password_permission, stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
+from keycluster.node.hsm_protocol.facts import content_of
 
 FAILURES_MAX: Final = 5
 WAITING_MAX: Final = 64

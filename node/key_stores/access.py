@@ -12,7 +12,7 @@ from keycluster.cluster.schema.key_stores.records import (
     load_hsm_cluster,
 )
 from keycluster.cluster.schema.records import StateReader
-from keycluster.node.hsm.link_client import HsmMember
+from keycluster.node.hsm_protocol.link_client import HsmMember
 
 
 class NoAccess(Exception):

@@ -37,7 +37,7 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import KMS_USER, ChangePassword, HsmCode, HsmRefusal, LogIn, Session, Spread
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import is_final
-from keycluster.node.hsm.link_client import HsmLink, HsmMember, LinkLost, connected
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.key_stores.access import NoAccess, StoreAccess, open_access
 from keycluster.node.key_stores.connected_stores import all_stores
 

@@ -31,7 +31,7 @@ from keycluster.cluster.wire.hsm import (
     HsmRefusal,
     HsmRequest,
 )
-from keycluster.node.hsm.link_client import HsmLink, HsmMember, LinkLost, connected
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 
 CONNECT_S_MAX: Final = 5.0
 """Timeout for TCP and TLS. Login has its own timeout, because password hashing takes seconds on a busy HSM node."""

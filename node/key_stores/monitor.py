@@ -33,8 +33,8 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import Members, ReadMembers
 from keycluster.node.consensus.interface import Consensus
-from keycluster.node.hsm.ca_chain import ca_id, succeeds
-from keycluster.node.hsm.facts import RecordRefused, check_record, content_of
+from keycluster.node.hsm_protocol.ca_chain import ca_id, succeeds
+from keycluster.node.hsm_protocol.facts import RecordRefused, check_record, content_of
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.key_stores.connected_stores import all_stores
 from keycluster.node.key_stores.connector import LOGIN_ERRORS

@@ -23,7 +23,7 @@ from keycluster.cluster.wire.hsm_clusters import HsmHealth, HsmObjectCount
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.concurrency.quota import THROTTLED_TEXT
 from keycluster.node.consensus.interface import ServerConsensus
-from keycluster.node.hsm.link_client import LinkLost
+from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.key_stores.connected_stores import accesses, all_stores
 from keycluster.node.key_stores.member_link import HOPEFUL, HsmAccess, LinkState, MemberLink
 

@@ -38,7 +38,7 @@ OTHER_VERSIONS = {
     "node/audit/user_identity.py": ["record.version"],
     "node/operations/handlers/audit/lookup.py": ["key.version"],
     "node/audit_tools/lookup/summaries.py": ["file.newest"],
-    "node/hsm/facts.py": ["fact.version"],
+    "node/hsm_protocol/facts.py": ["fact.version"],
     "node/hsm/applications/restrictions.py": ["version"],
     "node/hsm/kmip/ciphers.py": ["GCM_SINCE", "call.version"],
     "node/hsm/kmip/messages.py": ["version"],

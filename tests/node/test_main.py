@@ -87,7 +87,7 @@ def test_a_running_kms_node_and_its_request_server_load_only_listed_code(tmp_pat
     assert packages(modules) == listed("KMS")
     # `cli` has only a docstring. It is the package of the name by which request servers are started.
     assert ours(modules, r"cli\.|client|console|simulations|node\.(audit_tools|(daemon|monitoring)\.hsm)") == set()
-    assert ours(modules, r"node\.hsm\.") == {"node.hsm.link_client", "node.hsm.facts", "node.hsm.ca_chain"}
+    assert ours(modules, r"node\.hsm\b") == set()
 
 
 @pytest.mark.slow

@@ -11,11 +11,11 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.environment import Entropy, Environment, TlsIdentity
 from keycluster.cluster.wire.errors import IncorrectTrustAnchorException, ValidationException
 from keycluster.cluster.wire.hsm_clusters import Hsm
-from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.hsm.tenant import (
     Tenant,
     certify,
 )
+from keycluster.node.hsm_protocol.link_client import HsmMember
 from keycluster.node.identity.pki import to_pem
 
 if TYPE_CHECKING:

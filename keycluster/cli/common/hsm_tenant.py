@@ -21,7 +21,6 @@ from keycluster.cluster.environment import Disk, Environment, FolderInUse
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
-from keycluster.node.hsm.link_client import LinkLost
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, copy_journal, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
@@ -39,6 +38,7 @@ from keycluster.node.hsm.tenant import (
     write_tenant,
 )
 from keycluster.node.hsm.token.interface import TokenError
+from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.seals.sealing import SealError, new_passphrase_seal
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment

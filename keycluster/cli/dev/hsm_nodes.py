@@ -33,7 +33,6 @@ from keycluster.node.hsm.config import (
     TokenConfig,
     write_hsm_config,
 )
-from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.state.secrets import open_hsm_secrets
@@ -50,6 +49,7 @@ from keycluster.node.hsm.tenant import (
 )
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.hsm_protocol.link_client import HsmMember
 from keycluster.node.identity.pki import public_key_of_private
 from keycluster.node.seals.sealing import SEALED_NAME
 from keycluster.node.seals.source import open_seal

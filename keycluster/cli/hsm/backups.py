@@ -44,7 +44,6 @@ from keycluster.node.hsm.custody.backup_format import (
 )
 from keycluster.node.hsm.custody.backup_store import parse_store
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key, last_backup_s, stored_recovery_key
-from keycluster.node.hsm.link_client import LinkLost
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.backup_client import (
     FetchedBackup,
@@ -73,6 +72,7 @@ from keycluster.node.hsm.tenant import (
     write_known,
     write_tenant,
 )
+from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
 

@@ -19,7 +19,6 @@ from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
-from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import Renewal, found_cluster, join_cluster, renew_member
 from keycluster.node.hsm.state.secrets import TokenPins
@@ -33,6 +32,7 @@ from keycluster.node.hsm.tenant import (
     write_known,
     write_tenant,
 )
+from keycluster.node.hsm_protocol.link_client import HsmMember
 from keycluster.node.identity.pki import expiry_of
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment

@@ -29,9 +29,7 @@ from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.cluster.wire.hsm_facts import FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owner_of
-from keycluster.node.hsm.link_client import HsmLink, LinkLost
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome, read_status
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.certificates import (
@@ -45,6 +43,8 @@ from keycluster.node.hsm.state.certificates import (
 )
 from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
+from keycluster.node.hsm_protocol.facts import content_of
+from keycluster.node.hsm_protocol.link_client import HsmLink, LinkLost
 from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem
 
 NAME_CHARS_MAX: Final = 64

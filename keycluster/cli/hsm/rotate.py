@@ -28,7 +28,6 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_rotation import RotationState
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
-from keycluster.node.hsm.link_client import HsmMember, LinkLost
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME
 from keycluster.node.hsm.officer.rotation import (
@@ -47,6 +46,7 @@ from keycluster.node.hsm.officer.rotation import (
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.node.hsm_protocol.link_client import HsmMember, LinkLost
 
 DAY_S: Final = 86_400
 EXPOSED_TEXT: Final = (

@@ -75,7 +75,6 @@ from keycluster.node.hsm.applications.shares import (
     provisional_names,
 )
 from keycluster.node.hsm.applications.user_options import has_option, new_key_mechanisms, option_record_name
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.state.durability import is_durable, require_durable
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
@@ -88,6 +87,7 @@ from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
 from keycluster.node.hsm.token.masking import Purpose
+from keycluster.node.hsm_protocol.facts import content_of
 
 NAME_LABEL: Final = b"keycluster/hsm/application-object/1"
 PROTECTED_NAME_LABEL: Final = b"keycluster/hsm/protected-object/1"

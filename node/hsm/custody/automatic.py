@@ -37,12 +37,12 @@ from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup
 from keycluster.node.hsm.custody.coverage import BackupContents
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, last_backup_s
 from keycluster.node.hsm.custody.snapshots import SnapshotSource
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
+from keycluster.node.hsm_protocol.facts import content_of
 from keycluster.node.settings.toml_file import ConfigError
 
 SETTING: Final = BACKUP_RECORDS + b"store"

@@ -27,9 +27,9 @@ from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.approvals import NONCE_BYTES
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
-from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
-from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, is_kmip_object
+from keycluster.node.hsm_protocol.ca_chain import CaChain
+from keycluster.node.hsm_protocol.facts import RecordRefused, check_record, content_of, is_kmip_object
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 

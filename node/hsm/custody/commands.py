@@ -38,10 +38,10 @@ from keycluster.node.hsm.custody.coverage import BackupContents
 from keycluster.node.hsm.custody.quorum import QuorumGate
 from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP, NO_RECOVERY_KEY, stored_recovery_key
 from keycluster.node.hsm.custody.snapshots import Snapshot
-from keycluster.node.hsm.facts import content_of, supersedes
 from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm_protocol.facts import content_of, supersedes
 from keycluster.node.settings.toml_file import ConfigError
 
 BACKUPS_MAX: Final = 4

@@ -19,14 +19,14 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_attributes import read_extra
 from keycluster.cluster.wire.hsm_facts import SESSION_KEY_TOMBSTONE, Fact, FactKind
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, stored_recovery_key_id
-from keycluster.node.hsm.facts import (
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm_protocol.facts import (
     KMIP_KEY,
     RecordId,
     content_of,
     has_key,
     is_destroyed_kmip_object,
 )
-from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 RECEIPT: Final = BACKUP_RECORDS + b"receipt-%d"
 DIGEST_BYTES: Final = 12

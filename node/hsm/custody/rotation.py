@@ -23,10 +23,7 @@ from keycluster.cluster.wire.hsm_rotation import (
     RotationState,
     SettleSetAsideKeys,
 )
-from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.client_session import ClientSession, Handler
-from keycluster.node.hsm.facts import content_of, is_suspension
-from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version
@@ -44,6 +41,9 @@ from keycluster.node.hsm.state.set_aside import (
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.users import Users
+from keycluster.node.hsm_protocol.ca_chain import CaChain
+from keycluster.node.hsm_protocol.facts import content_of, is_suspension
+from keycluster.node.hsm_protocol.link_client import HsmMember
 
 
 class RotationCommands:

@@ -5,7 +5,6 @@ from typing import TypeVar
 
 from keycluster.cluster.environment import Clock, Helpers
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
-from keycluster.node.hsm.facts import KMIP_KEY
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import KmipClient
@@ -14,6 +13,7 @@ from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.token.interface import Token, TokenError
+from keycluster.node.hsm_protocol.facts import KMIP_KEY
 
 T = TypeVar("T")
 

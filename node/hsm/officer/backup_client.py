@@ -22,8 +22,6 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.hsm.custody.backup_format import BackupHeader
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
-from keycluster.node.hsm.facts import ACCESS_KINDS
-from keycluster.node.hsm.link_client import HsmLink
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     Officer,
@@ -36,6 +34,8 @@ from keycluster.node.hsm.officer.journal import Event
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.officer.rotation import read_set_aside
+from keycluster.node.hsm_protocol.facts import ACCESS_KINDS
+from keycluster.node.hsm_protocol.link_client import HsmLink
 
 WRAP_S_MAX: Final = 120.0
 PART_S_MAX: Final = 60.0

@@ -24,8 +24,6 @@ from keycluster.cluster.wire.hsm import KMS_USER, Content, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, UserFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, WrapMaskingKey
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.facts import RecordSigner, content_of, supersedes
-from keycluster.node.hsm.link_client import HsmMember
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, custody_records, read_status
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.state.record_store import StoreUpdate
@@ -42,6 +40,8 @@ from keycluster.node.hsm.state.secrets import (
 from keycluster.node.hsm.tenant import Tenant, certify
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm.tokens import explained, open_token, prepare_token, with_pins
+from keycluster.node.hsm_protocol.facts import RecordSigner, content_of, supersedes
+from keycluster.node.hsm_protocol.link_client import HsmMember
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.seals.sealing import SEALED_NAME, Seal
 from keycluster.node.seals.source import new_seal, open_seal

@@ -33,8 +33,6 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.cluster.wire.hsm_rotation import ReadRotation, RotationState
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
-from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, is_suspension, supersedes
-from keycluster.node.hsm.link_client import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.hsm.officer.deletions import check_deletable
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
@@ -44,6 +42,8 @@ from keycluster.node.hsm.state.durability import is_durable
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION, RETIRED_OFFICER, ZEROISED
 from keycluster.node.hsm.tenant import Tenant, new_client
+from keycluster.node.hsm_protocol.facts import RecordRefused, check_record, content_of, is_suspension, supersedes
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of
 
 STATUS_S_MAX: Final = 5.0

@@ -8,9 +8,9 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, DeleteObject
 from keycluster.cluster.wire.hsm_attributes import is_destroyable
 from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind, ObjectFact
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.objects import Account, owner_of
+from keycluster.node.hsm_protocol.facts import content_of
 
 
 def check_deletable(request: DeleteCryptoUser | DeleteObject, records: MemberRecords) -> None:

@@ -8,8 +8,8 @@ import trio
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.hsm.link_client import HsmLink
 from keycluster.node.hsm.officer.client import Officer, knows_own_removal, read_status
+from keycluster.node.hsm_protocol.link_client import HsmLink
 
 SETTLE_S_MAX: Final = 3.0
 """The time within which two running members connect, unless they can't. It covers their longest pause between dials."""

@@ -22,7 +22,7 @@ from keycluster.cluster.wire import hsm, hsm_applications, hsm_custody, hsm_offi
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
 from keycluster.cluster.wire.hsm_facts import Fact
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm_protocol.facts import content_of
 
 JOURNAL_NAME: Final = "journal.jsonl"
 

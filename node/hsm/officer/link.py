@@ -12,7 +12,7 @@ from keycluster.cluster.wire.approvals import Approval, ApprovalRequest, Challen
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.hsm.link_client import HsmLink, LinkLost, M
+from keycluster.node.hsm_protocol.link_client import HsmLink, LinkLost, M
 
 
 async def no_approvals(request: ApprovalRequest) -> Sequence[Approval]:

@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm.facts import (
+from keycluster.node.hsm_protocol.facts import (
     MEMBER_CERTIFICATE,
     MEMBER_REPORT,
     RecordId,
@@ -18,7 +18,7 @@ from keycluster.node.hsm.facts import (
     merge,
     without_key,
 )
-from keycluster.node.hsm.link_client import HsmLink
+from keycluster.node.hsm_protocol.link_client import HsmLink
 
 PAGE_S_MAX: Final = 60.0
 """Timeout for fetching one page of records. Older members send 512 KiB pages, and the connection may be slow."""

@@ -18,8 +18,8 @@ from keycluster.cluster.wire.hsm_officer import (
     RelayAccessRecords,
     Taken,
 )
-from keycluster.node.hsm.link_client import HsmLink
 from keycluster.node.hsm.officer.member_records import PAGE_S_MAX, MemberRecords
+from keycluster.node.hsm_protocol.link_client import HsmLink
 
 
 async def read_access_records(link: HsmLink) -> list[Fact]:

@@ -39,8 +39,6 @@ from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS
-from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.link_client import HsmLink, HsmMember
 from keycluster.node.hsm.officer import ceremony
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, living_members, read_status, removal_version
 from keycluster.node.hsm.officer.journal import Event, JournalEntry, quorums_in
@@ -53,6 +51,8 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant
 from keycluster.node.hsm.token.interface import Token, TokenFull
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
+from keycluster.node.hsm_protocol.facts import content_of
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember
 
 RESTORED_FROM: Final = b"restored-from/"
 """The prefix, before a member's name, of the name of the record that says which backup the member was restored from."""

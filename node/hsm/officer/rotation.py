@@ -27,9 +27,6 @@ from keycluster.cluster.wire.hsm_rotation import (
     RotationState,
     SettleSetAsideKeys,
 )
-from keycluster.node.hsm.ca_chain import certificate_digest, rotation_name
-from keycluster.node.hsm.facts import content_of, is_suspension
-from keycluster.node.hsm.link_client import HsmMember, LinkLost
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     POLL_S,
@@ -46,6 +43,9 @@ from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT
 from keycluster.node.hsm.tenant import CA_PATH_LENGTH, ProposedRotation, Tenant, certify
+from keycluster.node.hsm_protocol.ca_chain import certificate_digest, rotation_name
+from keycluster.node.hsm_protocol.facts import content_of, is_suspension
+from keycluster.node.hsm_protocol.link_client import HsmMember, LinkLost
 from keycluster.node.identity.pki import hosts_of, renew_authority
 
 CODE_CHARS: Final = 16

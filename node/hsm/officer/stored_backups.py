@@ -16,10 +16,10 @@ from keycluster.cluster.schema.key_stores.records import CLUSTER_ID_PATTERN
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.node.hsm.custody.backup_format import BackupFile, BackupInvalid, OpenBackup, read_backup
 from keycluster.node.hsm.custody.backup_store import generation_of, list_backups, member_directory, name_of
-from keycluster.node.hsm.facts import content_of, is_deleted, is_suspension, supersedes
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.officer.restore import RESTORED_FROM
 from keycluster.node.hsm.officer.suspension import describe_lacking
+from keycluster.node.hsm_protocol.facts import content_of, is_deleted, is_suspension, supersedes
 
 BACKUP_BYTES_MAX: Final = 2 << 30
 NAMED_MAX: Final = 5

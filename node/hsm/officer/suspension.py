@@ -16,10 +16,10 @@ from keycluster.cluster.wire.hsm import FIRST_RELEASES, Done
 from keycluster.cluster.wire.hsm_facts import Fact, RestrictionFact
 from keycluster.cluster.wire.hsm_officer import HsmStatus, ReadStatus
 from keycluster.cluster.wire.hsm_rotation import SET_ASIDE_LISTED_MAX, KeepSuspendedKeys, ReadRotation, RotationState
-from keycluster.node.hsm.facts import content_of, is_restriction
-from keycluster.node.hsm.link_client import HsmLink, HsmMember
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.state.set_aside import describe_key, describe_update, is_new_key
+from keycluster.node.hsm_protocol.facts import content_of, is_restriction
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember
 
 FETCH_S_MAX: Final = 600.0
 

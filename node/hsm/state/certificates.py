@@ -19,8 +19,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant, certified_name
+from keycluster.node.hsm_protocol.facts import content_of
 from keycluster.node.identity.pki import SERIAL_BYTES, CertificateRefused
 
 VALIDITY_S: Final = 3_650 * 86_400

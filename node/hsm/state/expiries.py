@@ -11,11 +11,11 @@ import trio
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, certificate_name
 from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind
 from keycluster.cluster.wire.hsm_officer import ClientKind, UserStatus
-from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
+from keycluster.node.hsm_protocol.ca_chain import CaChain
 from keycluster.node.identity.pki import expiry_of, public_key_of
 
 REFUSED: Final = 0

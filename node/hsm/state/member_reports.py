@@ -14,10 +14,10 @@ from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import FIRST_RELEASES, HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
-from keycluster.node.hsm.facts import MEMBER_REPORT, content_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import Permission
+from keycluster.node.hsm_protocol.facts import MEMBER_REPORT, content_of
 
 VERSION_NAME: Final = b"cluster"
 UNREPORTED: Final = 1

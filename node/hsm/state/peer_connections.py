@@ -36,13 +36,13 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.facts import RecordId, RecordRefused, has_key, is_restriction
-from keycluster.node.hsm.link_client import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.hsm.state.adoption import AdoptionSource, check_source, knows_all_members
 from keycluster.node.hsm.state.durability import AZS_MIN, is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.set_aside import describe_update, undecided_updates
+from keycluster.node.hsm_protocol.facts import RecordId, RecordRefused, has_key, is_restriction
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 
 ASK_AGAIN_S: Final = 5.0
 LACKING_AGAIN_S: Final = 60.0

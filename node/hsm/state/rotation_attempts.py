@@ -18,10 +18,10 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
 from keycluster.cluster.wire.hsm_rotation import RotationAttempt
-from keycluster.node.hsm.ca_chain import CaChain
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm_protocol.ca_chain import CaChain
+from keycluster.node.hsm_protocol.facts import content_of
 
 OPEN: Final = 1
 CLOSED: Final = 2

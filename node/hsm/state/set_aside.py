@@ -15,7 +15,11 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact, ObjectFact
-from keycluster.node.hsm.facts import (
+from keycluster.node.hsm.state.adoption import is_undone
+from keycluster.node.hsm.state.certificates import Lookup
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import restricted_name
+from keycluster.node.hsm_protocol.facts import (
     KMIP_KEY,
     KMIP_OBJECT,
     RecordRefused,
@@ -25,10 +29,6 @@ from keycluster.node.hsm.facts import (
     is_kmip_object,
     kept_key_record_name,
 )
-from keycluster.node.hsm.state.adoption import is_undone
-from keycluster.node.hsm.state.certificates import Lookup
-from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.restriction_records import restricted_name
 from keycluster.node.identity.pki import public_key_of
 
 SET_ASIDE_TEXT: Final = "it has set aside updates from its absence: run `keycluster hsm rotate --resume`"

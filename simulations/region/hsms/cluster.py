@@ -22,11 +22,11 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_officer import SetPassword
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
-from keycluster.node.hsm.link_client import HsmMember, LinkLost
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.tenant import certify, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.hsm_protocol.link_client import HsmMember, LinkLost
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.key_stores.member_link import PAUSE_S_MAX, LinkState
 from keycluster.node.settings.listeners import ListenerConfig

@@ -17,12 +17,12 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact
 from keycluster.node.concurrency.actors import describe
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.state.secrets import LOCK_NAME, RECORDS_FOLDER, open_hsm_secrets
 from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.software import SoftwareToken
+from keycluster.node.hsm_protocol.facts import content_of
 from keycluster.node.seals.source import open_seal
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.checks.state_checks import StateChecks

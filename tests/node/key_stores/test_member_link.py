@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.hsm import GenerateRandom
-from keycluster.node.hsm.link_client import LinkLost
+from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.key_stores.member_link import SILENCE_S_MAX, HsmAccess, LinkState, MemberLink
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.key_stores.relay import Relay

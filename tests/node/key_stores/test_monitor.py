@@ -12,8 +12,8 @@ from keycluster.cluster.schema.key_stores.records import load_hsm_cluster
 from keycluster.cluster.wire.hsm import GenerateRandom, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import SetPassword
-from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.officer.ceremony import renew_member
+from keycluster.node.hsm_protocol.facts import RecordSigner
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
 from tests.support.applying_context import NODE

@@ -17,7 +17,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire.errors import IncorrectTrustAnchorException, KMSInternalException, ValidationException
 from keycluster.cluster.wire.hsm_rotation import NextCa
-from keycluster.node.hsm.ca_chain import succeeds
+from keycluster.node.hsm_protocol.ca_chain import succeeds
 from keycluster.node.identity.pki import (
     CertificateRefused,
     check_public_key,

@@ -22,8 +22,8 @@ from keycluster.cluster.wire.hsm_applications import (
 )
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm.link_client import connected
 from keycluster.node.hsm.users import FAILURES_MAX
+from keycluster.node.hsm_protocol.link_client import connected
 from tests.support.node.hsm.applications import PASSWORD, ThreadedClient, application_cluster, code_of, sign_and_verify
 
 

@@ -18,10 +18,10 @@ from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey, Spread
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import ChangeMember
-from keycluster.node.hsm.facts import RecordRefused
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.journal import Event, JournalEntry, append_entry, entry_for, read_journal
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
+from keycluster.node.hsm_protocol.facts import RecordRefused
 from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import begin, quorum_of, require_two_of_three

@@ -46,14 +46,6 @@ from keycluster.cluster.wire.hsm_rotation import (
     Rotation,
     SettleSetAsideKeys,
 )
-from keycluster.node.hsm.facts import (
-    KMIP_KEY,
-    MEMBER_CERTIFICATE,
-    content_of,
-    has_key,
-    key_record_name,
-    masking_generation,
-)
 from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject
 from keycluster.node.hsm.officer import OfficerFailed, read_status, rotation
 from keycluster.node.hsm.officer.backup_client import fetch_backup
@@ -69,6 +61,14 @@ from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenKind
 from keycluster.node.hsm.token.masking import MaskingKeyId
 from keycluster.node.hsm.token.recovery import unwrap_each
+from keycluster.node.hsm_protocol.facts import (
+    KMIP_KEY,
+    MEMBER_CERTIFICATE,
+    content_of,
+    has_key,
+    key_record_name,
+    masking_generation,
+)
 from keycluster.node.identity.pki import public_key_of
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster

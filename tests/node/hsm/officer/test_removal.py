@@ -9,9 +9,9 @@ from keycluster.cluster.wire.hsm import DeleteKey, HsmRefusal, KeyMade, MakeKey,
 from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RevokeCertificate
 from keycluster.node.hsm.kmip.spec import Operation
-from keycluster.node.hsm.link_client import LinkLost
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.ceremony import renew_member
+from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.identity.pki import names_hosts
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster

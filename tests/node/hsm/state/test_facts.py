@@ -16,7 +16,11 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, PasswordHash, UserFact
-from keycluster.node.hsm.facts import (
+from keycluster.node.hsm.state.record_store import RecordStore
+from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
+from keycluster.node.hsm.tenant import new_tenant
+from keycluster.node.hsm.token.software import SoftwareToken
+from keycluster.node.hsm_protocol.facts import (
     RecordRefused,
     RecordSigner,
     check_record,
@@ -24,10 +28,6 @@ from keycluster.node.hsm.facts import (
     material_name,
     supersedes,
 )
-from keycluster.node.hsm.state.record_store import RecordStore
-from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
-from keycluster.node.hsm.tenant import new_tenant
-from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.format_vectors import format_vectors

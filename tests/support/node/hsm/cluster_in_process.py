@@ -25,7 +25,6 @@ from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.archive.directory import open_archive
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
-from keycluster.node.hsm.link_client import HsmLink, HsmMember, connected
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.run import HsmNode
@@ -33,6 +32,7 @@ from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX
 from keycluster.node.hsm.state.secrets import open_hsm_secrets, open_records
 from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, connected
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig

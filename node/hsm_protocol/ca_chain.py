@@ -13,7 +13,7 @@ from typing import Final
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind
 from keycluster.cluster.wire.hsm_rotation import DIGEST_BYTES, ROTATIONS_MAX, NextCa, Rotation, RotationAttempt
-from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, masking_generation
+from keycluster.node.hsm_protocol.facts import RecordRefused, check_record, content_of, masking_generation
 from keycluster.node.identity.pki import CertificateRefused, check_public_key, is_issued_by, public_key_of
 
 VERIFIED_MAX: Final = 4_096
