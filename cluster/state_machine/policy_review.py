@@ -5,7 +5,8 @@ A user or role can also exceed the budget through its groups and managed policie
 principals than a command could check, so it only schedules a *recheck*: a scan of the account's users and roles.
 
 In version 3, the survey in `row_charges.py` lists keys, users and roles that are over that version's budget.
-`node/status/policy_precheck.py` adds those that an upgraded node's reads already deny.
+`node/status/policy_precheck.py` adds those that an upgraded node's reads already deny. It runs the same scan
+(`scan_table` and `ScannedRow.findings`), but stores nothing.
 """
 
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.principal_policies import load_identity_policies
+from keycluster.cluster.authorisation.principal_policies import IdentityPolicies, load_identity_policies
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.iam.groups import GroupRecord
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
@@ -127,33 +128,52 @@ def _scan(
 ) -> PolicyReviewRecord:
     """Reviews a batch of the account's rows, or of everybody's if it is empty. Returns the new progress."""
     checker = _checker(region)
-    for stage, key, row in _rows_after(state, progress, tables, account):
-        table = tables[stage]
-        if table == Table.COSTLY_POLICIES:
-            unique_id = key.removeprefix(_TOGETHER + account).decode()
-            if find_holder_by_id(state, account_of_row(account), unique_id) is None:
-                _set(state, key, None)
-        elif not account:  # Afterwards, `note_write` keeps these findings current.
-            _set(state, _finding_row(table, key), checker.row(table, key, row))
-        if table in HOLDERS and isinstance(holder := holder_in(table, row), UserRecord | RoleRecord):
-            finding = checker.principal(holder, load_identity_policies(state, holder))
-            _set(state, _TOGETHER + f"{holder.account}{holder.unique_id}".encode(), finding)
-        checker.steps += ROW_STEPS + ROW_BYTE_STEPS * len(row)
-        if checker.steps >= BATCH_STEPS:
-            return replace(progress, stage=stage, after=key)
-    return replace(progress, stage=len(tables), after=None)
-
-
-def _rows_after(
-    state: StateReader, progress: PolicyReviewRecord, tables: tuple[Table, ...], account: bytes
-) -> Iterator[tuple[int, bytes, bytes]]:
     after = progress.after
     for stage, table in enumerate(tables[progress.stage :], progress.stage):
         prefix = _TOGETHER + account if table == Table.COSTLY_POLICIES else account
-        while rows := state.scan(table, prefix=prefix, after=after, limit=_SCAN_ROWS):
-            yield from ((stage, key, row) for key, row in rows)
-            after = rows[-1][0]
+        for scanned in scan_table(state, table, prefix=prefix, after=after):
+            if table == Table.COSTLY_POLICIES:
+                unique_id = scanned.key.removeprefix(prefix).decode()
+                if find_holder_by_id(state, account_of_row(account), unique_id) is None:
+                    _set(state, scanned.key, None)
+            else:
+                for listed, finding in scanned.findings(checker, is_recheck=bool(account)):
+                    _set(state, listed, finding)
+            checker.steps += ROW_STEPS + ROW_BYTE_STEPS * len(scanned.row)
+            if checker.steps >= BATCH_STEPS:
+                return replace(progress, stage=stage, after=scanned.key)
         after = None
+    return replace(progress, stage=len(tables), after=None)
+
+
+class ScannedRow(NamedTuple):
+    """A row and, for a user or role, all of its policies. Checking it reads no state, so it can run in a thread."""
+
+    table: int
+    key: bytes
+    row: bytes
+    principal: tuple[UserRecord | RoleRecord, IdentityPolicies] | None
+
+    def findings(
+        self, checker: PolicyChecker, *, is_recheck: bool = False
+    ) -> Iterator[tuple[bytes, PolicyFindingRecord | None]]:
+        """Yields each check's key in `COSTLY_POLICIES` and its finding, which is None if the policies pass."""
+        if not is_recheck:  # After the first scan, `note_write` keeps this finding current.
+            yield _finding_row(self.table, self.key), checker.row(self.table, self.key, self.row)
+        if self.principal is not None:
+            holder, policies = self.principal
+            yield _TOGETHER + f"{holder.account}{holder.unique_id}".encode(), checker.principal(holder, policies)
+
+
+def scan_table(state: StateReader, table: int, *, prefix: bytes = b"", after: bytes | None) -> Iterator[ScannedRow]:
+    """Loads a table's rows lazily, in order of key."""
+    while rows := state.scan(table, prefix=prefix, after=after, limit=_SCAN_ROWS):
+        for key, row in rows:
+            principal = None
+            if table in HOLDERS and isinstance(holder := holder_in(table, row), UserRecord | RoleRecord):
+                principal = holder, load_identity_policies(state, holder)
+            yield ScannedRow(table, key, row, principal)
+        after = rows[-1][0]
 
 
 def _checker(region: RegionRecord) -> PolicyChecker:

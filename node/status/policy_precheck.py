@@ -7,26 +7,22 @@ with the same checks, and keeps the findings in memory.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.principal_policies import IdentityPolicies, load_identity_policies
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.policies.budget import IN_THREAD
-from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
-from keycluster.cluster.state_machine import policy_review
 from keycluster.cluster.state_machine.policy_checks import (
     BATCH_STEPS,
-    HOLDERS,
     REVIEWED_TABLES,
     PolicyChecker,
     PolicyFindingRecord,
-    holder_in,
 )
+from keycluster.cluster.state_machine.policy_review import ScannedRow, is_reviewed, scan_table
 from keycluster.node.operations.handlers.region.policy_warnings import NAMED_MAX, finding_warnings
 
 PAUSE_SECONDS: Final = 30.0
@@ -38,12 +34,6 @@ BATCH_ROWS: Final = 64
 BATCH_BYTES: Final = 256 << 10
 
 
-class _LoadedRow(NamedTuple):
-    key: bytes
-    row: bytes
-    principal: tuple[UserRecord | RoleRecord, IdentityPolicies] | None
-
-
 class PolicyPrecheck:
     """Scans the stored policies again and again, until the region's version has the replicated review."""
 
@@ -53,7 +43,7 @@ class PolicyPrecheck:
         self._is_partial = False
 
     def warnings(self) -> tuple[str, ...]:
-        if policy_review.is_reviewed(self._view()):
+        if is_reviewed(self._view()):
             return ()
         return finding_warnings(self._findings, is_partial=self._is_partial)
 
@@ -71,37 +61,33 @@ class PolicyPrecheck:
         found: list[PolicyFindingRecord] = []
         for table in REVIEWED_TABLES:
             after: bytes | None = None
-            while len(found) <= NAMED_MAX and not policy_review.is_reviewed(self._view()):
+            while len(found) <= NAMED_MAX and not is_reviewed(self._view()):
                 start = trio.current_time()
                 if not (rows := _load(self._view(), table, after)):
                     break
-                findings, after = await self._helpers.compute(partial(_check, region, table, rows))
+                findings, after = await self._helpers.compute(partial(_check, region, rows))
                 found += findings
                 await trio.sleep(min(REST_FACTOR * (trio.current_time() - start), REST_SECONDS_MAX))
         return found
 
 
-def _load(state: StateReader, table: int, after: bytes | None) -> list[_LoadedRow]:
+def _load(state: StateReader, table: int, after: bytes | None) -> list[ScannedRow]:
     loaded, size = [], 0
-    for key, row in state.scan(table, after=after, limit=BATCH_ROWS):
-        principal = None
-        if table in HOLDERS and isinstance(holder := holder_in(table, row), UserRecord | RoleRecord):
-            principal = holder, load_identity_policies(state, holder)
-            size += sum(len(record.document) for record in principal[1].shared)
-        loaded.append(_LoadedRow(key, row, principal))
-        size += len(row)
-        if size >= BATCH_BYTES:
+    for scanned in scan_table(state, table, after=after):
+        loaded.append(scanned)
+        shared = () if scanned.principal is None else scanned.principal[1].shared
+        size += len(scanned.row) + sum(len(record.document) for record in shared)
+        if size >= BATCH_BYTES or len(loaded) == BATCH_ROWS:
             break
     return loaded
 
 
-def _check(region: RegionRecord, table: int, rows: list[_LoadedRow]) -> tuple[list[PolicyFindingRecord], bytes]:
+def _check(region: RegionRecord, rows: list[ScannedRow]) -> tuple[list[PolicyFindingRecord], bytes]:
     """Checks the first rows, at least one. Returns their findings and the last one's key."""
-    checker, found = PolicyChecker(region, IN_THREAD), []
-    for key, row, principal in rows:
-        found.append(checker.row(table, key, row))
-        if principal is not None:
-            found.append(checker.principal(*principal))
+    checker = PolicyChecker(region, IN_THREAD)
+    found: list[PolicyFindingRecord] = []
+    for scanned in rows:
+        found += [finding for _, finding in scanned.findings(checker) if finding is not None]
         if checker.steps >= BATCH_STEPS:
             break
-    return list(dict.fromkeys(filter(None, found))), key
+    return list(dict.fromkeys(found)), scanned.key
