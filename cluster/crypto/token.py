@@ -33,7 +33,6 @@ SECRET_BYTES_MAX = 16_384  # Generous: a CA's private key has 150 bytes, and a s
 
 _HEADER = struct.Struct(">BI")  # Format version, generation.
 _OVERHEAD = _HEADER.size + NONCE_BYTES + TAG_BYTES
-TOKEN_BYTES = _OVERHEAD + BACKING_KEY_BYTES  # The size of a symmetric encryption key's token.
 
 
 class TokenInvalid(Exception):

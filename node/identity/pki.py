@@ -240,11 +240,6 @@ def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
     return True
 
 
-def names_hosts(certificate: bytes, hosts: Iterable[str]) -> bool:
-    """Whether the certificate's subject alternative names include all of `hosts`, as clients require."""
-    return {_general_name(host) for host in hosts} <= _alternative_names(certificate)
-
-
 def names_exactly(certificate: bytes, hosts: Iterable[str]) -> bool:
     """Whether the certificate's subject alternative names are `hosts`, and no others."""
     return {_general_name(host) for host in hosts} == _alternative_names(certificate)

@@ -151,10 +151,6 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
         return f"NodeSecrets(region={self.region!r}, node={self.node!r}, generations={numbers})"
 
     @property
-    def wrap_key_pair(self) -> WrapKeyPair:
-        return WrapKeyPair(private=self.wrap_private, public=self.wrap_public)
-
-    @property
     def peer_identity(self) -> TlsIdentity:
         return TlsIdentity(certificate=self.peer_certificate, private_key=self.peer_key, chain=self.peer_links)
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import msgspec
 
-from keycluster.cluster.crypto.token import TOKEN_BYTES
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, encode_membership_entry
 from keycluster.cluster.schema.command_parts import NewBackingKey
 from keycluster.cluster.schema.commands import (
@@ -39,6 +38,7 @@ from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime, Term
 from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION, MemoryState
 
+TOKEN_BYTES = 5 + 12 + 32 + 16  # A symmetric key's token: header, nonce, key and tag.
 OPERATOR_KEY = "AKIAOPERATOR00000000"
 OTHER_KEY = "AKIAOTHERACCOUNT0000"
 

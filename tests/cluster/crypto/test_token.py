@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import (
-    TOKEN_BYTES,
     TokenInvalid,
     TokenMeta,
     generation_of,
@@ -19,6 +18,7 @@ from keycluster.cluster.crypto.token import (
     seal_secret,
 )
 from keycluster.cluster.types import AccountId, KeyId
+from tests.support.key_machine import TOKEN_BYTES
 
 RING = Keyring("us-east-1", {1: bytes(range(32)), 2: bytes(range(1, 33))}, 2)
 META = TokenMeta(

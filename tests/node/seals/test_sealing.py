@@ -42,6 +42,10 @@ PASSPHRASE = b"correct horse battery"
 NOT_OPENED = re.escape("the seal does not open node.sealed: wrong key file or passphrase, or the file was altered")
 
 
+def wrap_key_pair(secrets):
+    return WrapKeyPair(private=secrets.wrap_private, public=secrets.wrap_public)
+
+
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
     folder = tmp_path / "data"
@@ -285,13 +289,13 @@ def test_wrapped_generation_is_accepted_for_its_node_alone() -> None:
     """The wrap names region, generation and node; one for another doesn't open."""
     secrets, key = secrets_of(), b"k" * 32
     wrapped = ENTROPY.wrap(key, to=secrets.wrap_public, info=wrap_info(REGION, 2, NODE))
-    grown = accept_generation(secrets, 2, wrapped, key_pair=secrets.wrap_key_pair, entropy=ENTROPY)
+    grown = accept_generation(secrets, 2, wrapped, key_pair=wrap_key_pair(secrets), entropy=ENTROPY)
     assert grown.generations == ((1, b"g" * 32), (2, key))
     assert grown.keyring().newest == 2
     for info in (wrap_info("eu-west-1", 2, NODE), wrap_info(REGION, 3, NODE), wrap_info(REGION, 2, NodeId("n"))):
         other = ENTROPY.wrap(key, to=secrets.wrap_public, info=info)
         with pytest.raises(SealError, match="not for this node"):
-            accept_generation(secrets, 2, other, key_pair=secrets.wrap_key_pair, entropy=ENTROPY)
+            accept_generation(secrets, 2, other, key_pair=wrap_key_pair(secrets), entropy=ENTROPY)
 
 
 def test_generation_never_changes() -> None:
@@ -302,7 +306,7 @@ def test_generation_never_changes() -> None:
         secrets.with_generation(1, b"h" * 32)
     short = ENTROPY.wrap(b"short", to=secrets.wrap_public, info=wrap_info(REGION, 2, NODE))
     with pytest.raises(SealError, match="holds no domain key"):
-        accept_generation(secrets, 2, short, key_pair=secrets.wrap_key_pair, entropy=ENTROPY)
+        accept_generation(secrets, 2, short, key_pair=wrap_key_pair(secrets), entropy=ENTROPY)
 
 
 def test_wrap_info_has_one_reading() -> None:
@@ -325,7 +329,7 @@ def test_nothing_shows_a_secret(data: Path, key_file: Path) -> None:
     """Neither reprs, nor errors, nor the file on the disk show a key."""
     seal, secrets = open_key_file(key_file, data=data, disk=DISK), secrets_of()
     write_secrets(secrets, seal, data=data, disk=DISK, entropy=ENTROPY)
-    shown = [repr(secrets), str(secrets), repr(seal), repr(secrets.peer_identity), repr(secrets.wrap_key_pair)]
+    shown = [repr(secrets), str(secrets), repr(seal), repr(secrets.peer_identity), repr(wrap_key_pair(secrets))]
     try:
         secrets.with_generation(1, b"x" * 32)
     except SealError as error:

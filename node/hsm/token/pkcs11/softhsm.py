@@ -23,10 +23,6 @@ def library() -> Path | None:
     return next((path for path in LIBRARIES if path.exists()), None)
 
 
-def has_tokens(folder: Path) -> bool:
-    return any((folder / "tokens").glob("*"))
-
-
 def variables(folder: Path) -> Mapping[str, str]:
     """Creates a token directory and a configuration file in `folder`. Returns the module's environment variables."""
     tokens, configuration = folder / "tokens", folder / "softhsm2.conf"

@@ -12,7 +12,7 @@ from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.ceremony import renew_member
 from keycluster.node.hsm_protocol.link_client import LinkLost
-from keycluster.node.identity.pki import names_hosts
+from keycluster.node.identity.pki import hosts_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster
 from tests.support.node.hsm.virtual_time import unused_address
@@ -129,7 +129,7 @@ async def test_all_members_move_at_once_and_get_certificates_for_their_new_addre
             link = replace(config.link, listen=address, advertised=address)
             cluster.configs[place] = replace(config, link=link, kmip=replace(config.kmip, advertised="localhost:5696"))
             renewal = await renew_member(cluster.configs[place], officer, environment=cluster.environment)
-            assert names_hosts(renewal.certificate, ["localhost", "127.0.0.1"])
+            assert {"localhost", "127.0.0.1"} <= set(hosts_of(renewal.certificate))
         cluster.members[:] = officer.members
         for place in (0, 1):
             await cluster.start(place)

@@ -52,7 +52,7 @@ async def new_token(kind: TokenKind, folder: Path, *, secret: bytes = SECRET, ke
     """Returns an unopened token in this directory, creating it if necessary."""
     if kind is TokenKind.SOFTWARE:
         return SoftwareToken(folder, secret=secret, disk=RealDisk(), entropy=RealEntropy(), keys_max=keys_max)
-    if not softhsm.has_tokens(folder):
+    if not any((folder / "tokens").glob("*")):
         await make_token(settings(folder), TokenSecrets.derive(secret))
     return Pkcs11Token(settings(folder), TokenSecrets.derive(secret), keys_max=keys_max)
 
