@@ -130,7 +130,7 @@ async def test_only_another_backup_is_a_conflict(maker: BackupProducer) -> None:
     async def begin_during(other):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(other)
-            while not maker._turn.locked():  # noqa: ASYNC110  # The lock has no event for that.
+            while not maker._turn.locked():
                 await trio.lowlevel.checkpoint()
             try:
                 return await maker.begin()
