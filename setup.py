@@ -67,7 +67,7 @@ def stamp(tree: str) -> None:
     file.write_text(f"{module['commit_of'](PACKAGE) or 'unknown'}\n")
 
 
-class StampedBuild(build_py):
+class StampedBuild(build_py):  # type: ignore[misc]  # Setuptools has no py.typed.
     def run(self) -> None:
         if self.editable_mode:
             return
@@ -77,7 +77,7 @@ class StampedBuild(build_py):
         stamp(self.build_lib)
 
 
-class StampedSources(sdist):
+class StampedSources(sdist):  # type: ignore[misc]  # Setuptools has no py.typed.
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         super().make_release_tree(base_dir, files)
         stamp(base_dir)
