@@ -8,6 +8,7 @@ import json
 import re
 import signal
 import ssl
+import subprocess
 import sys
 
 import pytest
@@ -19,6 +20,7 @@ from tests.support.console.certificate import write_certificate
 from tests.support.integrations.kubernetes import control_plane
 from tests.support.integrations.pod_runner import pod_runner
 from tests.support.paths import TESTS
+from tests.support.programs import program
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
@@ -186,6 +188,40 @@ def test_wrong_values_are_rejected(plane, values, complaint):
     done = plane.run("helm", "template", "keycluster", CHART, "--set", REQUIRED, "--set", values, check=False)
     assert done.returncode == 1
     assert complaint in done.stderr
+
+
+def template_without_a_cluster(options):
+    command = [program("helm"), "template", "keycluster", CHART, "--set", REQUIRED, *options.split()]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    ("options", "has_policy"),
+    [
+        ("", True),
+        ("--kube-version v1.30.0-eks-1", True),
+        ("--kube-version 1.29.0 --api-versions admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy", True),
+        ("--set protectQuorum=false", False),
+        ("--set protectQuorum=false --kube-version 1.29.0", False),
+    ],
+)
+def test_template_has_the_quorum_policy_unless_it_is_turned_off(options, has_policy):
+    done = template_without_a_cluster(options)
+    assert done.returncode == 0, done.stderr
+    policy = {"ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}
+    assert {one["kind"] for one in yaml.safe_load_all(done.stdout)} & policy == (policy if has_policy else set())
+
+
+def test_template_fails_for_a_version_without_the_quorum_policy():
+    done = template_without_a_cluster("--kube-version 1.29.0")
+    assert done.returncode == 1
+    assert "--kube-version, or set protectQuorum=false" in done.stderr
+
+
+def test_template_warns_if_the_clusters_kinds_lack_the_quorum_policy():
+    done = template_without_a_cluster("--kube-version 1.29.0 --api-versions apps/v1/StatefulSet")
+    assert "# WARNING: the quorum policy is omitted" in done.stdout
+    assert "kind: ValidatingAdmissionPolicy" not in done.stdout
 
 
 def test_all_options_render_valid_objects_and_a_valid_configuration(plane, tmp_path):

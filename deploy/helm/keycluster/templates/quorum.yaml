@@ -2,7 +2,14 @@
 {{- $name := include "keycluster.name" . }}
 {{- $policy := printf "%s.%s" $name .Release.Namespace }}
 {{- $api := "admissionregistration.k8s.io/v1" }}
-{{- $hasPolicies := .Capabilities.APIVersions.Has (printf "%s/ValidatingAdmissionPolicy" $api) }}
+{{- $version := .Capabilities.KubeVersion.Version }}
+
+{{- /* Without a cluster, as in `helm template`, Helm knows no kinds and assumes a version of Kubernetes. */}}
+{{- $knowsCluster := .Capabilities.APIVersions.Has "apps/v1/StatefulSet" }}
+{{- $hasPolicies := or (semverCompare ">=1.30.0-0" $version) (.Capabilities.APIVersions.Has (printf "%s/ValidatingAdmissionPolicy" $api)) }}
+{{- if not (or $hasPolicies $knowsCluster) }}
+  {{- fail (printf "the quorum policy needs Kubernetes 1.30 or later, but Helm is rendering for %s: give the cluster's version with --kube-version, or set protectQuorum=false" $version) }}
+{{- end }}
 
 {{- /* `lookup` finds nothing without a cluster, as in `helm template`. */}}
 {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
@@ -81,5 +88,7 @@ spec:
   policyName: {{ $policy }}
   validationActions: [Deny]
   paramRef: {name: {{ $name }}, namespace: {{ quote .Release.Namespace }}, parameterNotFoundAction: Allow}
+{{- else }}
+# WARNING: the quorum policy is omitted, because Kubernetes {{ $version }} has no ValidatingAdmissionPolicy.
 {{- end }}
 {{- end }}
