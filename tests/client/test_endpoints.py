@@ -108,5 +108,5 @@ def test_a_misspelt_key_gets_one_warning(tmp_path, caplog):
     for _ in range(2):
         read_endpoints(tmp_path)
     assert caplog.messages == [
-        f"{tmp_path}/endpoints.json: the unknown key 'RoleArn' is ignored; did you mean 'role_arn'?"
+        f"{tmp_path / 'endpoints.json'}: the unknown key 'RoleArn' is ignored; did you mean 'role_arn'?"
     ]

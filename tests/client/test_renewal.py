@@ -22,7 +22,6 @@ from keycluster.client import renewal
 from keycluster.client.environment import REAL
 from keycluster.cluster.wire.frames import Refused
 from tests.support.client.fake_region import REGION, SECRET, drop, echo, hold
-from tests.support.region.dev_region import free_port
 from tests.support.waiting import until
 
 STARTING = Refused("KeyUnavailableException", "starting", True)
@@ -252,7 +251,7 @@ def write_file(folder, region, key="old", ports=None):
     nodes = [{"id": name, "az": "a", "native": f"127.0.0.1:{port}"} for name, port in ports.items()]
     content = {"regions": {REGION: {"nodes": nodes}}, "ca_file": region.authority.file}
     (folder / "next").write_text(json.dumps(content | {"access_key_id": key, "secret_access_key": SECRET}))
-    (folder / "next").rename(folder / "endpoints.json")
+    (folder / "next").replace(folder / "endpoints.json")
 
 
 def test_a_client_reads_its_file_at_opening(run, region_of, tmp_path):
@@ -302,7 +301,7 @@ def test_a_client_follows_the_files_addresses(run, region_of, clock, tmp_path, n
                 await client.create_key()
                 assert new.senders == ["old"]
                 for key in ("new", "newer"):  # Wrong addresses break nothing.
-                    write_file(tmp_path, region, key, ports={name: free_port()})
+                    write_file(tmp_path, region, key, ports={name: old.port})
                     await switched(client, key)
                 await client.create_key()
 

@@ -42,7 +42,7 @@ SUITES = {
     Suite.UNSIGNED: Algorithm.AES_256_GCM_HKDF_SHA512_COMMIT_KEY,
 }
 CONTEXT = {"purpose": "interop", "名": "värde", "empty": ""}
-VECTORS: list[Vector] = json.loads((Path(__file__).parent / "vectors.json").read_text())
+VECTORS: list[Vector] = json.loads((Path(__file__).parent / "vectors.json").read_bytes())
 
 
 @pytest.fixture
@@ -185,7 +185,7 @@ def test_vector_opens(run: Run, vector: Vector) -> None:
 
 def test_context_that_is_only_authenticated_is_given_back(run: Run) -> None:
     """AWS's material providers can omit pairs from the message, so the decrypting caller must supply them."""
-    vector = json.loads((Path(__file__).parent / "required_context.json").read_text())
+    vector = json.loads((Path(__file__).parent / "required_context.json").read_bytes())
     whole = vector["context"] | vector["unwritten"]
 
     class Keys(LocalKeys):

@@ -1,6 +1,7 @@
 """An in-process fake of a region that speaks the native protocol over real TLS sockets."""
 
 import os
+import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -176,7 +177,9 @@ class FakeNode:
 
     async def serve(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Listens until `stop`, which closes all connections. A restarted node keeps its port."""
-        listener = await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=self.port, reuse_port=True)
+        listener = await anyio.create_tcp_listener(
+            local_host="127.0.0.1", local_port=self.port, reuse_port=hasattr(socket, "SO_REUSEPORT")
+        )
         self.port = listener.extra(SocketAttribute.local_port)
         with anyio.CancelScope() as self._scope:
             async with listener:
