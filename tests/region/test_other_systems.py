@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import subprocess
 import time
 
@@ -10,7 +11,9 @@ import pytest
 from keycluster import SyncKeyClient
 from keycluster.cli.linux_only import SERVER_COMMANDS
 from tests.support.other_systems import PLATFORMS, command
+from tests.support.paths import TESTS
 from tests.support.region.dev_region import dev_region
+from tests.support.workflows import script_of
 
 RUN_LINES = """
 import contextlib, io, json, shlex, sys
@@ -98,7 +101,7 @@ def region(tmp_path_factory):
 
 def run(system, code, *arguments, **options):
     done = subprocess.run(command(system, code, *arguments), capture_output=True, text=True, check=False, **options)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
@@ -129,3 +132,11 @@ def test_server_commands_say_that_they_need_linux(system, tmp_path):
 
 def test_both_clients_work(system, region):
     assert run(system, USE_CLIENTS, region.endpoints_file) == "hello\n"
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_the_tests_that_the_client_workflow_selects_pass(system, tmp_path):
+    arguments = shlex.split(script_of("client.yml", "client", "tests").removeprefix("python -m pytest"))
+    arguments.append(f"--basetemp={tmp_path}")  # On Linux, pytest calls `os.getuid` for its default.
+    run(system, "import pytest; raise SystemExit(pytest.main())", *arguments, cwd=TESTS.parent)

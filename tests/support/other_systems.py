@@ -37,6 +37,7 @@ def _imitate(system):
     # Libraries choose their implementation on import, and have to keep the one for the real kernel.
     for library in ("asyncio", "trio", "anyio._backends._asyncio", "anyio._backends._trio", "getpass", "tempfile"):
         importlib.import_module(library)
+    sys.modules["tempfile"]._O_TMPFILE_WORKS = False  # It has looked for `os.O_TMPFILE` on import.
     sys.modules.update(dict.fromkeys(_NEED_LINUX))
     tables = [_NOT_ON_MACOS]
     if system == "Windows":

@@ -1,0 +1,51 @@
+# Runs the client's tests on the other systems that pyproject.toml lists. Servers need Linux, so the nodes are fakes.
+name: Client
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  AWS_EC2_METADATA_DISABLED: "true"
+
+jobs:
+  client:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, windows-2025]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - name: Keep the checkout's symbolic links and line endings
+        run: |
+          git config --global core.symlinks true
+          git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      # The lock file was resolved on Linux. With its hashes, pip would refuse a dependency that only this system has.
+      - name: Install the package and the test tools, in the locked versions
+        run: |
+          grep -oE '^[a-z0-9._-]+==[^ ]+' requirements.lock > constraints.txt
+          python -m pip install --constraint constraints.txt . aws-encryption-sdk hypothesis pytest pytest-timeout pytest-trio
+          rm -r keycluster # Otherwise the tests import the checkout instead of the installed package.
+      - run: keycluster --version
+      - name: Run the tests that need no server code
+        id: tests
+        run: python -m pytest --no-skips tests/client --ignore tests/client/hsm --ignore tests/client/test_access_reports.py

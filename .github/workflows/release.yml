@@ -1,0 +1,160 @@
+# Builds and attests the files of a release, and attaches them to a draft. It publishes to no index or registry.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      version: ${{ steps.version.outputs.version }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Compare the tag with the version
+        id: version
+        run: |
+          version=$(python3 -c 'import sys, tomllib; print(tomllib.load(sys.stdin.buffer)["project"]["version"])' < pyproject.toml)
+          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
+            echo "::error::the tag is $GITHUB_REF_NAME, but pyproject.toml has version $version"
+            exit 1
+          fi
+          echo "version=$version" >> "$GITHUB_OUTPUT"
+
+  packages:
+    needs: version
+    strategy:
+      matrix:
+        include:
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    container: debian:12 # The Debian package runs with the system's Python and C library.
+    env:
+      DEBIAN_FRONTEND: noninteractive
+      LANG: C.UTF-8
+    steps:
+      - name: Install the build tools
+        run: |
+          apt-get update
+          apt-get install --yes build-essential bzip2 ca-certificates git python3-dev python3-venv
+          git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Install the version of Helm that the tests use
+        run: |
+          helm=$(grep '^kubernetes-helm=' tests/integrations/programs.txt)
+          micromamba create --yes --prefix /opt/helm --override-channels --channel conda-forge "$helm"
+          ln --symbolic /opt/helm/bin/helm /usr/local/bin/helm
+      - run: make release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-${{ matrix.architecture }}
+          path: dist/release/
+          if-no-files-found: error
+
+  image:
+    needs: version
+    strategy:
+      matrix:
+        include:
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    env:
+      IMAGE: keycluster:${{ needs.version.outputs.version }}
+      ARCHIVE: keycluster-${{ needs.version.outputs.version }}-image-${{ matrix.architecture }}.tar.gz
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Build the image
+        run: docker build --file deploy/Containerfile --build-arg "KEYCLUSTER_COMMIT=$GITHUB_SHA" --tag "$IMAGE" .
+      - name: Check that the image starts and names its commit
+        run: docker run --rm --network none "$IMAGE" --version | grep "${GITHUB_SHA:0:7}"
+      - name: Save the image
+        run: |
+          mkdir --parents dist/image
+          cd dist/image
+          docker save "$IMAGE" | gzip --no-name > "$ARCHIVE"
+          sha256sum "$ARCHIVE" > SHA256SUMS
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-${{ matrix.architecture }}
+          path: dist/image/
+          if-no-files-found: error
+
+  # Only this job may sign and write, so it runs no code from the checkout or its dependencies.
+  draft:
+    needs: [version, packages, image]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      attestations: write
+      contents: write # For the draft.
+      id-token: write # For the signing certificate.
+    env:
+      PACKAGE: release/keycluster_${{ needs.version.outputs.version }}-1
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          path: builds
+      - name: Merge the builds
+        id: merge
+        run: |
+          mkdir release
+          for build in builds/*; do
+            (cd "$build" && sha256sum --check --strict SHA256SUMS)
+            while read -r _ name; do
+              if [ -e "release/$name" ] && ! cmp "release/$name" "$build/$name"; then
+                echo "::error::$name differs between the architectures, so its build isn't reproducible"
+                exit 1
+              fi
+              cp "$build/$name" release/
+            done < "$build/SHA256SUMS"
+          done
+          LC_ALL=C sort --unique --key 2 builds/*/SHA256SUMS > release/SHA256SUMS
+      - name: Attest the build provenance of all files
+        uses: actions/attest@v4
+        with:
+          subject-path: release/*
+      # The input sbom-path would reject an SBOM without a serial number, which is optional in CycloneDX.
+      - name: Attest the SBOM of the amd64 package
+        uses: actions/attest@v4
+        with:
+          subject-path: ${{ env.PACKAGE }}_amd64.deb
+          predicate-type: https://cyclonedx.org/bom
+          predicate-path: ${{ env.PACKAGE }}_amd64.cdx.json
+      - name: Attest the SBOM of the arm64 package
+        uses: actions/attest@v4
+        with:
+          subject-path: ${{ env.PACKAGE }}_arm64.deb
+          predicate-type: https://cyclonedx.org/bom
+          predicate-path: ${{ env.PACKAGE }}_arm64.cdx.json
+      - name: Create the draft
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          gh release create "$GITHUB_REF_NAME" release/* --repo "$GITHUB_REPOSITORY" --draft --verify-tag \
+            --title "Keycluster ${GITHUB_REF_NAME#v}" --notes "Built from commit $GITHUB_SHA."
