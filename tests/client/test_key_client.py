@@ -13,7 +13,7 @@ from keycluster.client import region as region_module
 from keycluster.client.environment import REAL
 from keycluster.cluster.wire import frames
 from keycluster.cluster.wire.operations import EncryptResponse
-from tests.support.client.fake_region import AnyRequest, Authority, RegionOf, drop, hold
+from tests.support.client.fake_region import REFUSAL_SECONDS, AnyRequest, Authority, RegionOf, drop, hold
 from tests.support.client.loops import Run
 from tests.support.waiting import until
 
@@ -194,7 +194,7 @@ def test_no_node_at_all_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
 
     async def body() -> None:
         async with region_of(2) as region:
-            client = region.client(timeout=0.5)
+            client = region.client(timeout=0.5 + REFUSAL_SECONDS)
         with pytest.raises(errors.NodesUnreachable, match=r"node-1: connecting failed.*node-2: connecting failed"):
             async with client:
                 pytest.fail("opened")

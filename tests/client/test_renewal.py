@@ -21,7 +21,7 @@ from keycluster import (
 from keycluster.client import renewal
 from keycluster.client.environment import REAL
 from keycluster.cluster.wire.frames import Refused
-from tests.support.client.fake_region import REGION, SECRET, drop, echo, hold
+from tests.support.client.fake_region import REFUSAL_SECONDS, REGION, SECRET, drop, echo, hold
 from tests.support.waiting import until
 
 STARTING = Refused("KeyUnavailableException", "starting", True)
@@ -215,7 +215,7 @@ def test_opening_names_the_providers_error_or_the_unreachable_nodes(run, region_
                 await client_of(region, Source(errors.CredentialsUnavailable("gone"))).open()
             region.nodes[0].stop()
             with pytest.raises(errors.NodesUnreachable, match=r"no credentials within the timeout: .*node-1"):
-                await client_of(region, Source(), timeout=renewal.PATIENCE_SECONDS + 1).open()
+                await client_of(region, Source(), timeout=renewal.PATIENCE_SECONDS + 1 + REFUSAL_SECONDS).open()
 
     run(main)
 

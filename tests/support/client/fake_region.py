@@ -3,6 +3,7 @@
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,6 +31,8 @@ from keycluster.cluster.wire import errors, frames, operations
 SECRET = "a secret that only tests use"
 ACCESS_KEY_ID = "TESTACCESSKEY0000001"
 REGION = "us-east-1"
+REFUSAL_SECONDS = 5 if sys.platform == "win32" else 0
+"""Extra time to find two stopped nodes. Windows retries a refused connection for about two seconds."""
 
 AnyRequest = frames.Request[msgspec.Raw]
 Handler = Callable[[AnyRequest], object]
