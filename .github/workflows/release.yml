@@ -52,20 +52,14 @@ jobs:
       - name: Install the build tools
         run: |
           apt-get update
-          apt-get install --yes build-essential bzip2 ca-certificates git python3-dev python3-venv
+          apt-get install --yes build-essential ca-certificates git python3-dev python3-venv
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: azure/setup-helm@v4
         with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - name: Install the version of Helm that the tests use
-        run: |
-          helm=$(grep '^kubernetes-helm=' tests/integrations/programs.txt)
-          micromamba create --yes --prefix /opt/helm --override-channels --channel conda-forge "$helm"
-          ln --symbolic /opt/helm/bin/helm /usr/local/bin/helm
+          version: v4.2.0
       - run: make release
       - uses: actions/upload-artifact@v4
         with:
