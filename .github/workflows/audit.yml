@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false # A finding in a development tool must not hide one in a server's library.
       matrix:
-        lock: [runtime.lock, deploy/extras.lock, requirements.lock]
+        lock: [runtime.lock, deploy/extras.lock, deploy/release.lock, requirements.lock]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:

@@ -133,19 +133,16 @@ jobs:
         uses: actions/attest@v4
         with:
           subject-path: release/*
-      # The input sbom-path would reject an SBOM without a serial number, which is optional in CycloneDX.
       - name: Attest the SBOM of the amd64 package
         uses: actions/attest@v4
         with:
           subject-path: ${{ env.PACKAGE }}_amd64.deb
-          predicate-type: https://cyclonedx.org/bom
-          predicate-path: ${{ env.PACKAGE }}_amd64.cdx.json
+          sbom-path: ${{ env.PACKAGE }}_amd64.cdx.json
       - name: Attest the SBOM of the arm64 package
         uses: actions/attest@v4
         with:
           subject-path: ${{ env.PACKAGE }}_arm64.deb
-          predicate-type: https://cyclonedx.org/bom
-          predicate-path: ${{ env.PACKAGE }}_arm64.cdx.json
+          sbom-path: ${{ env.PACKAGE }}_arm64.cdx.json
       - name: Create the draft
         env:
           GH_TOKEN: ${{ github.token }}
