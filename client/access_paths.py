@@ -49,7 +49,11 @@ class AccessPath(Shape, frozen=True, kw_only=True):
 
     @property
     def is_public(self) -> bool:
-        """Whether every account can take this path, and not only an organisation or named identities."""
+        """Whether every account can take this path.
+
+        That is so if the principal is `*`, unless the policy that names `*` has conditions that admit only particular
+        organisations, users or roles, for example by `aws:PrincipalOrgID`.
+        """
         return self.type == "anyone" and not (self.steps[0].decision if self.steps else self.decision).is_limited
 
 

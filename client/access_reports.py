@@ -27,7 +27,11 @@ _ESCALATING: Final = (
     "kms:PutKeyPolicy", "kms:CreateGrant", "kms:ReplicateKey",
     "kms:TagResource", "kms:UntagResource", "kms:CreateAlias", "kms:UpdateAlias", "kms:DeleteAlias",
 )  # fmt: skip
-"""The actions that can widen access to a key. Tags and aliases count, because conditions can test them."""
+"""The actions with which a principal may be able to give itself more access to a key.
+
+Tags and aliases count, because policy conditions can test them. For example, a principal may be allowed to decrypt with
+any key that has `alias/app` (`kms:ResourceAliases`). By moving that alias with UpdateAlias, it gains another key.
+"""
 _BY_REENCRYPTING: Final = {"kms:Decrypt": "kms:ReEncryptFrom", "kms:Encrypt": "kms:ReEncryptTo"}
 """The action that achieves the same as each of these, for a caller that can use any other key."""
 _ACTIONS_NAMED_MAX: Final = 4
@@ -227,7 +231,7 @@ def policy_risks(preview: PolicyPreview) -> list[str]:
 
 
 def current_exposures(report: KeyAccessReport) -> list[str]:
-    """Returns a sentence for each way in which the key is public."""
+    """Returns a warning for each way in which every account can use the key: directly, or by assuming a role."""
     paths = [*_direct_paths(report.principals), *report.paths]
     return _exposures([path for path in paths if path.is_public], "can")
 

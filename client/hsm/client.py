@@ -93,9 +93,10 @@ class HsmUnavailable(Exception):
 
 
 class HsmClient:
-    """A blocking, thread-safe client. It connects on first use, and again after a fork.
+    """An application's client for an HSM cluster. It is blocking and thread-safe.
 
-    Every operation may raise `HsmRefusal` or `HsmUnavailable`. Only `objects` and `random_bytes` work before `log_in`.
+    It connects on first use, and again after a fork. Every operation may raise `HsmRefusal` or `HsmUnavailable`. Only
+    `objects`, `listing` and `random_bytes` work before `log_in`.
     """
 
     def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:

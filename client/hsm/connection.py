@@ -47,7 +47,7 @@ class ConnectionLost(Exception):
 
 
 class Connection:
-    """A connection to one member."""
+    """An application's blocking TLS connection to one HSM node."""
 
     deadline = math.inf
     """The deadline of the call that is using the connection. It shortens each request's timeout."""

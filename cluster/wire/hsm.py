@@ -107,7 +107,7 @@ class HsmRefusal(Exception):
 
 
 class HsmFailure(Failure, frozen=True, array_like=True):
-    """An `HsmRefusal` on the wire."""
+    """The body of an HSM node's error response. The client raises it as an `HsmRefusal`."""
 
     is_revoked: bool = False
 
@@ -174,9 +174,9 @@ class ChangePassword(HsmRequest, frozen=True, gc=False):
 class Spread(HsmMessage, frozen=True, gc=False):
     """The response to an update of an HSM cluster. It lists the members that haven't acknowledged the update.
 
-    An ordinary user who revokes or deletes something gets this response only once the update is durable (normally, on
-    disk in two AZs). Otherwise that user gets the error `TOO_FEW_COPIES`. The cluster's administrator (the officer)
-    always gets this response, because the officer's client can forward the update to the listed members.
+    If a user's revocation or deletion isn't durable yet (normally, on disk in two AZs), the user gets the error
+    `TOO_FEW_COPIES` instead. The cluster's administrator (the officer) gets this response even then, because the
+    officer's client can forward the update to the listed members.
     """
 
     missing: tuple[NodeId, ...] = ()

@@ -171,9 +171,10 @@ class LogInCryptoUser(HsmRequest, frozen=True, gc=False):
 
 
 class ListObjects(HsmRequest, frozen=True, gc=False):
-    """Lists a page of the crypto user's own objects, sorted by name, and then those that other users share with it.
+    """Lists a page of the keys and other objects that a crypto user can see.
 
-    Shared objects are in the order in which they were shared. The officer gets the objects of all users.
+    The user's own objects come first, sorted by name. Objects shared by other users follow, in the order in which they
+    were shared. The cluster's administrator (the officer) gets the objects of all users.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
@@ -329,12 +330,13 @@ class UseKey(HsmRequest, frozen=True, gc=False):
 
 
 class EnableApplications(HsmRequest, frozen=True, gc=False):
-    """Enables keys for crypto users (application keys) in the HSM cluster.
+    """Lets crypto users keep their own keys (application keys) in the HSM cluster.
 
-    Such keys are replicated under their own key-wrapping keys, called masking keys. The receiving member sends those
-    masking keys to every member that lacks them. If they don't exist yet, one member generates them: the member that
-    already holds the most masking keys, with ties broken by name. The response (`Spread`) lists the members that
-    haven't acknowledged the update.
+    Replicating such keys needs additional key-wrapping (masking) keys, which the receiving member sends to every member
+    that lacks them. If they don't exist yet, only one member may generate them: the one that already holds the most
+    masking keys, with ties broken by name.
+
+    The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER

@@ -149,7 +149,7 @@ class ReadCustody(HsmRequest, frozen=True, gc=False):
 
 
 class Custody(HsmMessage, frozen=True, gc=False):
-    """The response to `ReadCustody`: a member's records about backups and quorum approval."""
+    """The response to `ReadCustody`: an HSM node's signed records about backups and M-of-N approval."""
 
     records: tuple[Fact, ...]
     """The member's records of the recovery key, the quorum and the last backup, if it has them."""

@@ -1,9 +1,10 @@
 """The signed records ("facts") that an HSM cluster's members replicate (formats.md, "Facts of an HSM cluster").
 
-A record has a kind, a name, a version and an origin. It is signed by its origin: a member, or the officer, who signs
-with the tenant's CA key. Of two records with the same kind and name the higher version wins; for equal versions, a
-member's removal wins, and otherwise the origin that sorts later. Key records are immutable, so that no key can replace
-another.
+A record has a kind, a name, a version and an origin. The origin signs the record, and is either a member or the
+cluster's administrator (the officer), who signs with the tenant's CA key.
+
+If two records have the same kind and name, the higher version wins. In a tie, a record that removes a member wins, and
+otherwise the one whose origin sorts later. Key records are immutable, so that no key can replace another.
 """
 
 from enum import IntEnum

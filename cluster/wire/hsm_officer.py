@@ -1,4 +1,7 @@
-"""The requests that the officer and other members send to an HSM node (docs/internals/formats.md, "HSM link")."""
+"""The requests that an HSM node accepts from its peers and from the cluster's administrator (the officer).
+
+See docs/internals/formats.md, "HSM link".
+"""
 
 from enum import StrEnum
 from typing import Annotated, ClassVar, Final

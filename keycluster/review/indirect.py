@@ -55,7 +55,10 @@ class IndirectPermissions:
         return self._access(entries, besides=identity)
 
     def of_strangers(self) -> Permissions:
-        """Returns the permissions of the roles that every account can reach."""
+        """Returns the permissions that any account can get through a role that trusts `*`, including by role chaining.
+
+        A role doesn't count if its trust policy's conditions admit only particular organisations, users or roles.
+        """
         return self._access([_STRANGERS], besides=EVERYBODY).permissions
 
     def _access(self, entries: Iterable[Entry], *, besides: str) -> IndirectAccess:

@@ -39,7 +39,10 @@ class Permissions:
     possible: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     certain: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     public: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
-    """For `*`, the part of `possible` that conditions don't limit to an organisation or to named identities."""
+    """For each action, the keys on which every account may perform it. Filled in only for the principal `*`.
+
+    Unlike `possible`, it omits access that conditions limit to particular organisations, users or roles.
+    """
 
     def add(self, other: "Permissions", *, is_certain: bool) -> None:
         for action, keys in other.possible.items():

@@ -136,7 +136,14 @@ def _admits_every_token(policy: Policy, provider: str) -> bool:
 def _sharing_findings(
     snapshot: Snapshot, outside: Mapping[int, list[tuple[str, KeyGroup]]], public: Sequence[Mapping[str, int]]
 ) -> Iterator[Finding]:
-    """`public` has the keys on which every account may perform each action: directly, and by assuming a role."""
+    """Yields a finding for each key that a principal outside the account can use.
+
+    Access for the principal `*` is a `public-key` finding if every account has it. If conditions limit it to particular
+    organisations, users or roles, it is a `shared-key` finding, like access for a named outsider.
+
+    `outside` lists the outsiders and their actions, by the key's position in the snapshot. `public` has two mappings
+    from an action to the keys on which every account may perform it: first directly, and then by assuming a role.
+    """
     for place, groups in sorted(outside.items()):
         for principal, group in groups:
             way = ", by assuming a role" if group.is_indirect else ""

@@ -152,8 +152,10 @@ class Archiver:
         downloads the snapshot, and then spends up to `REREAD_S` seconds downloading segments.
 
         The leader first uploads a segment, because an idle region wouldn't otherwise notice a change to the bucket's
-        permissions or encryption. A follower skips the check if it gets no lease from the leader within `LEASE_WAIT_S`,
-        because its list of archived objects may be stale.
+        permissions or encryption.
+
+        A follower needs a lease from the leader, to be sure that it knows of the latest uploads. It skips the check if
+        it gets none within `LEASE_WAIT_S`.
         """
         if self.destination.is_leader:
             await self._segments.flush()

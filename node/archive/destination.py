@@ -42,7 +42,7 @@ log = structlog.get_logger(__name__)
 
 
 class ChainFault(Enum):
-    """A way in which the object store's contents differ from the snapshot and segments that the region has recorded."""
+    """A way in which the archive differs from the snapshot and log segments that the region has uploaded to it."""
 
     MISSING = "objects that the region has archived are missing"
     DAMAGED = "objects that the region has archived are damaged"
@@ -96,11 +96,11 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {REQUEST_S:.0f} s")
 
     async def check_end(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Checks that the newest object in the archive's store is the one that the replicated state records as newest.
+        """Checks that the archive ends with the last upload that the region has recorded. Returns the fault, if any.
 
-        Two faults are possible. The recorded object may be missing, because the store was emptied or the nodes don't
-        share the archive's directory. Or the store may have a later object from another copy of the region. That can
-        happen if the disk of a region's only Raft voter was cloned or rolled back.
+        `MISSING` means that the upload is gone: the store was emptied, or the nodes don't share the archive's
+        directory. `DIVERGED` means that another copy of the region has uploaded a later segment. That can happen if the
+        disk of a region's only Raft voter was cloned or rolled back.
         """
         timeline, last = self.timeline(archive), chain.segment
         with trio.move_on_after(2 * REQUEST_S):
@@ -138,10 +138,11 @@ class Destination:
             await self.record(NoteFork(newest))
 
     async def note_abandoned_writes(self, archive: ArchiveRecord) -> None:
-        """Sets a status warning if the archive has writes that the region lacks since its recovery from a lost quorum.
+        """Sets a status warning if the archive has writes that were left behind when the region recovered its quorum.
 
-        Such writes come from the nodes that the recovery excluded. Either the object store was unreachable during the
-        recovery, so that the writes went unnoticed, or the excluded nodes have been started again.
+        A recovery from a lost quorum continues with the surviving nodes' log. The excluded nodes may have archived
+        later writes: before the recovery, unnoticed because the object store was unreachable, or after being started
+        again.
         """
         region = load_region(self._consensus.view)
         if region is None or (left := region.abandoned) is None or not self.is_leader:
@@ -152,9 +153,9 @@ class Destination:
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
         """Whether an unexpected Raft log segment in the archive was uploaded by a clone of this region.
 
-        The region records each upload in its replicated state (`chain`), and `segment` comes after the last recorded
-        upload. If the segment directly follows that upload and matches this node's log, it is the region's own upload
-        and just hasn't been recorded.
+        `segment` is unexpected because it comes after the last upload that the region has recorded (`chain`). But a
+        node uploads first and records afterwards. So the segment counts as the region's own if it directly follows that
+        upload, and nothing in this node's Raft log contradicts it.
         """
         if (segment.after, segment.first) != (chain.end_id, chain.end + 1):
             return True

@@ -41,7 +41,7 @@ class ArchiveEnd:
 
     @property
     def name(self) -> str:
-        """The base name of the archive directory in which the highest log index was found."""
+        """The name of the archive directory `timeline`, without its parent directories."""
         return self.timeline.rpartition("/")[2]
 
 

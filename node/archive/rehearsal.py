@@ -25,11 +25,12 @@ _UNUSED: Final = ListenerConfig("localhost:1", "localhost:1", tls=True, connecti
 
 
 def rehearse(replay: Replay, folder: Path, environment: Environment) -> int:
-    """Tests a restore of the state that was rebuilt from the archive.
+    """Tests a restore of the state that was rebuilt from the archive, and returns the number of KMS keys in it.
 
     The test decrypts every secret, and writes a node's data to `folder`. The secrets in those files are encrypted under
-    a key (the node's seal) that exists only in memory, so leftover files don't expose them. Returns the number of KMS
-    keys. This function blocks. Raises `BackupRefused`, and the errors of `restore_region`.
+    a throwaway key that exists only in memory, so leftover files don't expose them.
+
+    This function blocks. Raises `BackupRefused`, and the errors of `restore_region`.
     """
     backup = replay.as_backup()
     keys = _open_secrets(replay.view, Keyring(backup.region, dict(backup.generations), backup.generations[-1][0]))

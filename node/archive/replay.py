@@ -63,7 +63,10 @@ class Replay:
         *,
         apply: Callable[[StateWriter, Entry], Outcome] = apply_entry,
     ) -> None:
-        """Decrypts and verifies the plan's snapshot. Blocking. Raises `BackupRefused`, `StoreError` or OSError."""
+        """Decrypts and verifies the snapshot from which the restore starts, and unpacks it into `folder`.
+
+        This call blocks. Raises `BackupRefused`, `StoreError` or OSError.
+        """
         self._apply_entry = apply
         self._plan = plan
         self._key = key
@@ -161,10 +164,10 @@ class Replay:
         self._state.refresh()
 
     def keyring_for(self, state: StateReader) -> Keyring:
-        """Returns the domain keys, which encrypt the region's key material, that are needed to read `state`.
+        """Returns the domain keys under which the key material in `state` is encrypted.
 
-        The result has the domain keys of the archived snapshot, and any that were created after the snapshot. The newer
-        keys are unwrapped from `state` with the recovery key, the key that decrypts backups.
+        The archived snapshot supplies the domain keys that existed when it was taken. Newer ones are stored in `state`
+        itself, and are decrypted with the same key as the backup (the recovery key).
         """
         region, record, held = self._origin.region, load_recovery_key(state), dict(self._keyring.export())
         if record is not None:

@@ -87,10 +87,10 @@ class RollbackGuard:
         return None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Lets the starting node serve once it is decided whether the region's disks were rolled back to an old state.
+        """Keeps a starting node from serving while it suspects that the region's disks were rolled back.
 
-        A detected rollback is recorded in the Raft log before the node is unblocked. That record makes the whole region
-        wait for an operator. A follower waits at most `FOLLOWER_S_MAX` seconds for the leader's decision.
+        If this node becomes the leader and confirms the rollback, it records that in the Raft log, which makes the
+        whole region wait for an operator. A follower waits at most `FOLLOWER_S_MAX` seconds for the leader's decision.
         """
         task_status.started()
         suspected, followed_s = self._suspected, 0.0

@@ -77,10 +77,9 @@ class LogSource:
 
 
 class SegmentWriter:
-    """Uploads new Raft log entries to the archive.
+    """Uploads new Raft log entries to the archive, the region's continuous backup.
 
-    The code that creates this writer must subscribe it to state changes, through the `StateCache` interface. The writer
-    learns of each new write that way.
+    To be told of new writes, it implements `StateCache`. The caller must subscribe it to state changes.
     """
 
     def __init__(
@@ -134,7 +133,7 @@ class SegmentWriter:
         self.want(self._consensus.view.applied_index)
 
     def want(self, index: LogIndex) -> None:
-        """Asks for the entries up to `index` to be archived soon."""
+        """Asks this writer to upload the Raft log up to `index` to the archive. It doesn't wait for the upload."""
         self._wanted = max(self._wanted, index)
         archive = self._destination.archive()
         end = 0 if archive is None or archive.chain is None else archive.chain.end
@@ -217,8 +216,8 @@ class SegmentWriter:
     async def _is_settled(self) -> bool:
         """Waits until all serving nodes have applied the Raft log as far as this node has.
 
-        Each upload to the archive is recorded in that log, so those nodes then know of every upload that this node
-        knows of. Returns False after a timeout, or if this node isn't currently allowed to serve requests.
+        Uploads to the archive are recorded in the Raft log, so after the wait no serving node has an older view of the
+        archive than this node had. Returns False after a timeout, or if this node isn't allowed to serve requests.
         """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)
@@ -271,10 +270,10 @@ class SegmentWriter:
         return None
 
     async def _find_voids(self, first: LogIndex, settled: LogIndex) -> bool:
-        """Collects in `_voids` the log indexes of commands that the nodes agreed not to apply.
+        """Collects in `_voids` the indexes of commands that are in the Raft log, but were cancelled and never applied.
 
-        A restore must skip these commands too. Each such agreement is itself a log entry, so this scans the log from
-        `first` to `settled`. Returns False if the log was compacted during the scan.
+        A restore must skip them too. A command is cancelled by a later `DECISION` entry, so this scans the log from
+        `first` to `settled` for such entries. Returns False if the log was compacted during the scan.
         """
         self._voids = {index for index in self._voids if index >= first}
         self._scanned = max(self._scanned, LogIndex(first - 1))

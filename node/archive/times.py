@@ -21,10 +21,9 @@ JITTER_NS: Final = 2 * SECOND
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """The position in the archived Raft log that corresponds to a requested time.
+    """A point at which the archived Raft log passes the time that a restore asks for.
 
-    The position is the end of the last snapshot or log segment before the requested time, given as a log index and a
-    timestamp.
+    `index` and `time` describe the end of the last snapshot or log segment before that time.
     """
 
     index: LogIndex

@@ -51,10 +51,11 @@ async def verify_timeline(
 
     `path` is a scratch file for one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
 
-    Two findings are normal, and aren't reported as problems. The first is a gap in the log just before archiving
-    restarted from a new snapshot. Archiving restarts after a long outage, or a change of the backups' encryption key
-    (the recovery key). The second is the remainder of an interrupted upload: an incomplete snapshot to which no segment
-    refers.
+    These aren't reported as problems:
+
+    - A gap in the log just before archiving restarted from a new snapshot. It restarts after a long outage, or when the
+      backups' encryption key is replaced.
+    - An incomplete snapshot to which no segment refers. It is left over from an interrupted upload.
     """
     report, heads = TimelineReport(), []
     complete = [listed for listed in snapshots if listed.is_complete]

@@ -2,11 +2,12 @@
 
 The old material must be replaced, because anybody who can decrypt a backup from before the rotation can read it.
 
-New material is generated just before a backup, and at first isn't used to encrypt (it is *held*). The material is
-permanently cleared for encryption (*released*) by a replicated record, once two conditions are met.
+New material is generated just before a backup. It is *held*, meaning not used to encrypt, until both of these are true:
 
-First, the material must be in a backup. Otherwise losing the cluster would lose data under a key that seemed backed up.
-Second, every HSM node must have the material. Otherwise a node would reject valid ciphertexts.
+- It is in a backup. Otherwise losing the cluster would lose data under a key that seemed backed up.
+- Every HSM node has it. Otherwise a node would reject valid ciphertexts.
+
+A replicated record then permanently *releases* the material for encryption.
 """
 
 from collections.abc import Callable, Container, Mapping
@@ -50,7 +51,7 @@ def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fac
 
 
 class FreshMaterial:
-    """Replaces the material of custom key stores' keys after the cluster's key-wrapping keys have been rotated.
+    """Gives the keys of custom key stores new material after `hsm rotate`, since older backups expose the old material.
 
     New material is used to encrypt only once it is in a backup and on all HSM nodes.
     """

@@ -169,12 +169,12 @@ class TenantKeys:
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
         """Returns the versions of a key's material that may be used to encrypt.
 
-        Each version is wrapped under a cluster-wide key-wrapping (masking) key. Rotating the masking key is meant to
-        protect new data from anybody who can decrypt an older backup, and that backup contains the older versions. So
-        once a key has a usable version from after a rotation, its earlier versions only decrypt.
+        Anybody who can decrypt an old backup can read the versions in it. `hsm rotate` therefore replaces the cluster's
+        key-wrapping keys, and keys then get new material. Once a key has a usable version from after the rotation, its
+        earlier versions only decrypt.
 
-        The rule is stricter for the internal key that encrypts KMIP objects, because that key protects newly created
-        keys. Only versions wrapped under the current masking key qualify.
+        The internal key that encrypts KMIP objects protects newly created keys, so it never falls back to a version
+        from before the rotation.
 
         Raises `HsmRefusal` if no version qualifies.
         """

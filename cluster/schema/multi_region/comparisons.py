@@ -3,9 +3,9 @@
 While two regions are out of contact, the other region may promote its replica keys to primaries and rotate them. So
 until the keys are compared again, this region may unknowingly lack key material.
 
-A recorded comparison is valid only during the Raft term in which it was made. Restarting this region begins a new term,
-and so invalidates the comparison without a write, before any node serves again. The leader also invalidates the
-comparison when the link fails, and when the leader's process resumes from a pause.
+A comparison is valid only during the Raft term in which it was made. So after an outage of this whole region, the first
+election invalidates it before any node serves. The leader also invalidates it when the link fails, and when the
+leader's process resumes from a pause.
 """
 
 from typing import ClassVar, Final
@@ -24,10 +24,10 @@ class ComparisonRecord(Record, frozen=True):
 
 
 class NoteComparison(Body, frozen=True, tag=227):
-    """An internal Raft command that records that the multi-Region keys were compared with a linked region's copies.
+    """An internal Raft command: the leader has checked this region's multi-Region keys against those in `peer_region`.
 
-    `term` is the Raft term of the leader that compared them all. A `term` of 0 instead records that contact with the
-    linked region was lost, which invalidates the last comparison.
+    The check shows that no rotation was missed, and is valid only during the Raft term `term`. If contact with the
+    other region is lost, the leader invalidates the check by sending this command with a `term` of 0.
     """
 
     since: ClassVar[int] = features.FAILBACK.since

@@ -121,10 +121,11 @@ class LinkRecord(Record, frozen=True):
     def yields_to(self, incarnation: int, *, now: int, version: int) -> bool:
         """Whether to accept a new instance of the linked region, such as a restored one, in place of the known one.
 
-        Each instance is identified by a timestamp, its `incarnation`: the time at which its operator accepted or
-        confirmed the link. Normally the later timestamp wins. But the known instance also loses if its timestamp is in
-        the future. Otherwise a region whose clocks were once a year fast could be refused for a year after a restore
-        from a backup.
+        An instance is identified by its `incarnation`: the time at which its operator accepted or confirmed the link.
+        The later time wins, and an instance that is recorded as replaced can't return.
+
+        As an exception, an earlier time wins if the known one lies in the future. Otherwise, if a link was confirmed
+        with clocks a year fast, a restored copy of that region would be refused for a year.
         """
         if self.peer is None or incarnation in (self.peer.incarnation, *self.replaced_incarnations):
             return False

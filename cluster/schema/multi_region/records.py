@@ -1,8 +1,10 @@
 """The stored records and rules of multi-Region keys (docs/internals/decisions/multi-region-keys.md).
 
-Multi-Region keys need region version (cluster-wide feature level) 3 or later. A key's replication state is stored with
-the key (`MultiRegion`). The tables here are queues of keys whose latest state another region has yet to acknowledge.
-There is one queue for each region and account, oldest first, with each key at most once.
+The tables here are the replication queues, one for each other region and account. A queue lists the keys whose latest
+state that region has yet to acknowledge, oldest first and each at most once. All other replication state is stored with
+the key (`MultiRegion`).
+
+Multi-Region keys need region version (cluster-wide feature level) 3 or later.
 """
 
 from collections.abc import Iterator
@@ -119,8 +121,8 @@ def is_restoring(state: StateReader, account: AccountId) -> bool:
 def may_lack_admissions(state: StateReader) -> bool:
     """Whether a restore from a backup may have made this region forget some replicas of its multi-Region keys.
 
-    If so, a key's list of regions may be incomplete. An operator may then stop sharing the key with any region, listed
-    or not.
+    While this is true, an operator may remove a region from a key even if the key doesn't list that region, because it
+    may hold one of the forgotten replicas.
     """
     region = load_region(state)
     if region is None or region.version < features.ROSTERS.since:
@@ -136,10 +138,10 @@ def note_resumed(state: StateWriter, now: ClusterTime) -> None:
 
 
 def may_have_lost_keys(state: StateReader, region: RegionRecord, account: AccountId, now: ClusterTime) -> bool:
-    """Whether this region may have lost, in a recent restore or recovery, a key that a linked region still has.
+    """Whether this region may have lost one of the account's multi-Region keys that another region still has.
 
-    The result is true for a limited time after the restore or recovery, provided that some link to another region may
-    replicate this account's keys.
+    The result is true for `LOSS_SUSPECTED_NS` after a restore from a backup or a recovery from a lost quorum. It is
+    false if no link to another region allows the account.
     """
     is_recent = region.resumed_at > max(0, now - LOSS_SUSPECTED_NS)
     return is_recent and any(link.allows(account) for link in load_links(state))

@@ -64,7 +64,7 @@ class Admission(Record, frozen=True):
         return self.region_id in ("", region_id)
 
     def admits(self, region_id: str) -> bool:
-        """Whether this entry shows that the region with this id has joined the key, and hasn't been removed since.
+        """Whether the region with this id has accepted a copy of the multi-Region key, and hasn't been removed since.
 
         Only such a region may exchange the key's material and configuration.
         """
@@ -90,10 +90,10 @@ class Roster(Record, frozen=True):
 
     @property
     def expelled(self) -> dict[str, int]:
-        """Maps each region that an operator removed from the multi-Region key to the id of that removal.
+        """Returns the regions that were removed from the multi-Region key, each with the id of its removal.
 
-        A primary that runs with the rules of release 0.3.0 (region version 3) keeps no record of removals. If a region
-        is missing from such a primary's list, that region is assumed to have been removed, with the removal id 0.
+        The id is 0 if the removal is only presumed. Release 0.3.0 kept no record of removals, so a region is presumed
+        removed if a primary on that release's rules no longer lists it.
         """
         unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
         return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}

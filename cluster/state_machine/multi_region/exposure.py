@@ -19,8 +19,8 @@ from keycluster.cluster.types import ClusterTime
 def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
     """Returns the multi-Region key with a note that `regions` may still receive the key's material indirectly.
 
-    The local region doesn't share the key with `regions`, but some other holder of the key does. Such a disagreement is
-    called a dispute.
+    For example, this region has removed region B from the key, but region C still shares the key with B. Material sent
+    to C can then reach B. Such a disagreement is called a dispute.
     """
     drops = {one.region: one for one in shared_of(key).disputes}
     drops |= {region: Drop(region, roster_of(key).entry(region).dropped) for region in regions}
@@ -28,9 +28,9 @@ def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
 
 
 def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary key with a record of the regions that had been removed before `material` was generated.
+    """Returns the primary key with a note of the regions that were already removed when `material` was generated.
 
-    The record later shows that the new material is safe from those former holders of the multi-Region key.
+    `exposed_to` uses the note to tell that those regions can't have received the material.
     """
     drops = _drops(key)
     if not drops:

@@ -193,7 +193,7 @@ def _existing(transition: Transition, region: str) -> LinkRecord:
 
 
 def _checked_accounts(accounts: tuple[AccountId, ...]) -> tuple[AccountId, ...]:
-    """Validates accounts, and returns them sorted and without duplicates."""
+    """Validates the ids of the accounts whose keys a link may replicate. Returns them sorted, without duplicates."""
     if any(ACCOUNT_PATTERN.fullmatch(account) is None for account in accounts):
         raise ValidationException("An account has 12 digits")
     if len(accounts) > ACCOUNTS_MAX:

@@ -1,7 +1,6 @@
 """Stores the key material that a multi-Region key receives from other regions.
 
-The primary key decides which version of the material encrypts new data. This module switches the local copy of the key
-to that version.
+It also switches the local replica to the version of the material that the primary has chosen for encryption.
 """
 
 from msgspec.structs import replace

@@ -58,9 +58,9 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
 def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
     """Returns the sort key that decides which configuration of a multi-Region key wins if regions disagree.
 
-    A configuration names the primary region, the current material and the rotation schedule. If a primary region is
-    removed from the key, the configurations from its time as primary lose to all others. They still lose after that
-    region is added again.
+    A configuration names the primary region, the current material and the rotation schedule. Normally the higher `rank`
+    wins. But a configuration whose primary was removed from the key loses whatever its rank, so that a removed region
+    can't take over by promoting itself. It still loses after that region is added again.
     """
     # M6. With the rank alone: A drops B, B promotes itself, and C, which has missed the drop, follows B. C reports that
     # higher rank, and A steps down for the region that it has dropped. Without `is_alone` and `tenure`, the same
@@ -97,10 +97,11 @@ def with_senders_entry(
 
 
 def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
-    """Whether to believe another region's claim to be a member of a multi-Region key, without a local record of that.
+    """Whether to believe a region that says it was added to a multi-Region key, although this region never heard so.
 
-    The record can be missing for two reasons. The primary that added the claimant may have been lost before telling
-    this region. Or this region may have been restored from a backup that predates the addition.
+    That can be true for two reasons. The primary may have added the region, and been lost before telling this one. Or
+    this region may have been restored from a backup that predates the addition. The claim is rejected if the claimant
+    may have been removed, or if the region that added it has left the key.
     """
     roster, link = roster_of(key), load_link(state, claim.region)
     # M7. If no claim counted: A replicates to C, and is lost before B hears of it. B is promoted, and rotates without
@@ -113,11 +114,10 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether `region` wrote `report` after learning that it had been added to the multi-Region key.
+    """Whether `region` wrote `report` after learning of its latest addition to the multi-Region key.
 
-    If `region` was added several times, the latest addition counts. Only a report from after that point has a
-    trustworthy list of the key's regions. Before then, `region` may have been excluded from the key, and may have
-    removed all other regions from its own list.
+    The list of regions in an earlier report can't be trusted. For example, `region` was removed from the key, carried
+    on alone by removing all other regions from its own list, and has now been added again.
     """
     if report.roster is None:
         return True
@@ -154,8 +154,8 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
 def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
     """Yields the entries that this region accepts from `sender`'s list of a multi-Region key's regions.
 
-    An entry may list a region that was, or may have been, removed from the key. Such an entry is accepted only if
-    `sender` itself added that region again, so that second-hand claims can't undo a removal.
+    If a region was, or may have been, removed from the key, an entry that adds it back is accepted only from the region
+    that made the addition. So a second-hand claim can't undo a removal. Entries about the local region are exempt.
     """
     shared, roster = shared_of(key), roster_of(key)
     for entry in reported.entries:
@@ -175,12 +175,11 @@ def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Itera
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
-    """Returns a received membership entry of a multi-Region key, without any unconfirmed claim about this region.
+    """Returns a received entry of a multi-Region key's list of regions, without any false claim about who added it.
 
-    An entry describes one member region, and its `sponsor` field names the region that added the member. If the sponsor
-    is the local region (`here`), the locally stored entry (`known`) must confirm the claim. If it doesn't, the member
-    is recorded as its own sponsor. Without this correction, the local region would forward the entry, and other regions
-    would take it for the local region's own decision.
+    Suppose that the entry says that this region (`here`) added region B, but the local entry for B (`known`) doesn't
+    agree. If this region forwarded the entry, others would trust it as this region's own decision. So the entry's
+    `sponsor` is changed to say that B added itself.
     """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
@@ -188,10 +187,10 @@ def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
 
 
 def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the sender of `report` will share the multi-Region key only with regions that this region also accepts.
+    """Whether the sender of `report` shares the multi-Region key only with regions that this region lists too.
 
-    The sender may still list a region that was removed from the key. That counts as agreement if the sender will apply
-    the removal once informed.
+    One difference is tolerated: the sender may still list a removed region, if merging this region's list would make
+    the sender remove it as well. Reports in release 0.3.0's format always pass.
     """
     if report.roster is None:
         return True
@@ -209,9 +208,10 @@ def lists_more(key: KeyRecord, report: KeyReport) -> bool:
 
 
 def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether this region may send the key's material to `region`, which has sent its state of the key as `report`.
+    """Whether this region may send a multi-Region key's material to `region`.
 
-    The caller must have merged that report into `key` already.
+    `report` is that region's description of its own copy, and must already be merged into `key`. The region must have
+    joined the key, must know that it has, and must not share the key with a region that is excluded here.
     """
     # M5. Otherwise: A has dropped B, but C lists B by an admission that A doesn't believe. C pulls A's new material,
     # and B pulls it from C.

@@ -233,15 +233,12 @@ def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyRep
 def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
     """Returns the multi-Region key, updated for a change in the list of regions that hold it.
 
-    Three adjustments may apply. If this key was handing the role of primary to a replica that is now gone, this key
-    becomes the primary again.
-
-    If a region has left the list, this key forgets the ids of material that was imported only in other regions.
-    Otherwise the key could wait indefinitely for an import of material that only the departed region had.
-
-    If this key is in PendingReplicaDeletion, and its replicas have left the list without being deleted, the key's own
-    deletion is put on hold. Otherwise another region could start that deletion just by removing the replicas from the
-    list.
+    - If UpdatePrimaryRegion was moving the primary from this region to a replica that is now gone, this key becomes the
+      primary again.
+    - If a region has left, this key forgets the ids of material that was imported only in other regions. Otherwise it
+      could wait indefinitely for the import of material that only the departed region had.
+    - If this key is in PendingReplicaDeletion, and its replicas have left without being deleted, its deletion is put on
+      hold. Otherwise another region could start that deletion just by removing the replicas from the list.
     """
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)
@@ -267,9 +264,10 @@ def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegio
 
 
 def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
-    """Whether the key's copies in these regions are known to be deleted.
+    """Whether the multi-Region key's copies in `regions` are known to be deleted, and no region still reports one.
 
-    If a region's own last report says that its copy exists, another region's claim of a deletion isn't enough.
+    A region's own report that its copy exists outweighs a third region's claim that it was deleted. Reports from
+    regions that were removed from the key don't count.
     """
     roster = roster_of(key)
     # M10. Otherwise: a stolen B reports C's replica and its own as deleted, and A's deletion begins.

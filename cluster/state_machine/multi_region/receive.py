@@ -146,9 +146,11 @@ def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
     """Stores a multi-Region key (`merged`) that another region's message has updated. Returns any event to audit.
 
-    There are two special cases. If UpdatePrimaryRegion has chosen the local replica and `may_decide` is true, the
-    replica first accepts or refuses becoming the primary. If the local replica is still waiting for its first key
-    material, but the primary no longer lists this region, the replica is deleted.
+    If UpdatePrimaryRegion has chosen the local replica, and `may_decide` is true, the replica first accepts or refuses
+    becoming the primary.
+
+    A new replica that has no key material yet is deleted instead of stored if the primary no longer lists this region.
+    The primary has then given up the ReplicateKey that created it.
     """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:
@@ -185,7 +187,7 @@ def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent |
 
 
 def _dropped(key: KeyRecord) -> dict[str, int]:
-    """Maps each other region with which an operator stopped sharing this multi-Region key to that removal's id."""
+    """Returns the other regions that were removed from this multi-Region key, each with the id of its removal."""
     shared = shared_of(key)
     expelled = {} if shared.roster is None else shared.roster.expelled
     return {region: drop_id for region, drop_id in expelled.items() if region != shared.region}

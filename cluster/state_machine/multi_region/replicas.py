@@ -203,10 +203,15 @@ def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> 
 def _blocks_handover(shared: MultiRegion, successor: str) -> str:
     """Returns a region for which UpdatePrimaryRegion must wait before making `successor` the primary, or "" if none.
 
-    Two acknowledgements are required. First, every region of the key must know that `successor` has a replica, because
-    messages from unknown replicas are ignored. Second, the region that was the primary before the local region must
-    know that its own handover succeeded. Otherwise that earlier primary could take the role back if the local key were
-    later deleted.
+    The call must wait for:
+
+    - `successor` itself, if it is marked as lost, or shares the key with a region that isn't listed here.
+    - A region that hasn't yet confirmed its own replica.
+    - A region that doesn't know of the replica in `successor`, and would ignore its messages.
+    - The previous primary, until it knows that this region took over from it. Otherwise it could take the role back if
+      this region's key were deleted.
+
+    Apart from `successor`, regions that are marked as lost aren't waited for.
     """
     if {*shared.disputed} & {*shared.related_in(successor).members}:
         return successor
@@ -268,10 +273,11 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
     """Removes (drops) a region from a multi-Region key, so that the removed region gets no more key material.
 
-    Normally only the primary can remove a region. There are two exceptions. First, a replica can remove a region that
-    is missing from the replica's own list, yet has a copy of the key or is listed by another member. Second, a key
-    restored from a backup can remove any region, because the backup's list of regions and its primary may both be out
-    of date.
+    Normally only the primary can remove a region, and only one that it lists. There are two exceptions:
+
+    - Any copy of the key can remove an unlisted region that has reported a copy, or that another region lists.
+    - After a restore from a backup, any copy can remove any other region, because the backup's list of regions and its
+      primary may both be out of date.
 
     If a removal is repeated after a restore, `drop_id` is the id of the original removal.
     """
@@ -299,14 +305,15 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
 
 
 def _may_start_deletion(transition: Transition) -> bool:
-    """Whether the operator who removes a primary key's last replica may thereby start the primary's deletion.
+    """Whether removing a primary key's last replica may start the primary's own scheduled deletion.
 
-    A primary in PendingReplicaDeletion normally begins its waiting period once it has no replicas. But deleting a key's
-    last copy needs more authority than removing a replica, which a single operator may do even with a restricted access
-    key. So the result is false if the operator's access key is restricted, or if the region requires M-of-N approval.
+    A primary in PendingReplicaDeletion begins its waiting period once it has no replicas. So removing a replica, which
+    any single operator may do, could destroy a key's last copy. The result is false in these cases (rule C1 of
+    docs/internals/decisions/custody.md):
 
-    It is also false while removals are repeated after a restore from a backup, because the original caller may have
-    lacked that authority. This is rule C1 of docs/internals/decisions/custody.md.
+    - The operator's access key is restricted.
+    - The region requires M-of-N approval.
+    - A restore awaits confirmation. The removal may then be a repeat of one that wasn't allowed to start the deletion.
     """
     if transition.version < features.CUSTODY.since:
         return True
@@ -346,10 +353,10 @@ def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.
 
 
 def _check_namesake(link: LinkRecord, entry: Admission, named: str) -> None:
-    """Raises ConflictException if a linked region merely has the same name as the region that held a key's replica.
+    """Raises ConflictException if `link` leads to a different region than expected, although the name is the same.
 
-    Regions are told apart by their unique ids. The expected id is `named`, if the operator gave one. Otherwise it comes
-    from `entry`, the region's entry in the multi-Region key's list of regions.
+    The check compares unique region ids. The expected id is `named`, the operator's `--region-id`. Without that option,
+    it is the id in `entry`, which was recorded when the region was added to the multi-Region key.
     """
     linked = "" if link.peer is None else link.peer.region_id
     if named and named != linked:

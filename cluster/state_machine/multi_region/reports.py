@@ -47,10 +47,9 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 def _reported_config(shared: MultiRegion) -> KeyConfig:
     """Returns a multi-Region key's configuration (its primary, regions and current material) to send to other regions.
 
-    If this region was removed from the key, the result is a placeholder that every other configuration overrides. This
-    protects regions that still run with the rules of release 0.3.0 (region version 3), which ignore removals. Without
-    the placeholder, a removed region could promote its own copy, and such an older region, if newly linked, would
-    accept that copy as the primary.
+    If this region was removed from the key, it sends a placeholder that loses to every real configuration. The reason
+    is that regions on release 0.3.0's rules ignore removals. If a removed region promoted its own copy and was then
+    linked to such a region, that region would otherwise accept the copy as the primary.
     """
     if shared.roster is None or shared.is_member:
         return shared.config
@@ -78,9 +77,10 @@ def counter_max(version: int, now: ClusterTime) -> int:
 
 
 def check_report(report: KeyReport, *, most: int) -> None:
-    """Raises ValidationException if another region's report of a key is malformed, or has a counter above `most`.
+    """Raises ValidationException if another region's description of its copy of a multi-Region key is malformed.
 
-    Without this check, a bug in the sending region could crash the local nodes when they store the report.
+    `most` is the highest value allowed for counters such as revision numbers. Without this check, a bug in the sending
+    region could crash the local nodes when they store the report.
     """
     config = report.config
     members, handover = config.members, config.handover

@@ -85,14 +85,13 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
-    """Returns the multi-Region key with its list of regions (`config.members`) recomputed from its roster.
+    """Returns the multi-Region key with `config.members` updated to match its record of added and removed regions.
 
-    The roster is the key's record of added and removed regions. The list always includes the primary's region and,
-    during UpdatePrimaryRegion, the previous primary's region.
+    The list always includes the primary's region and, during UpdatePrimaryRegion, the previous primary's region.
 
-    On a primary key, a changed list also raises the configuration's revision number. Regions that run with the rules of
-    release 0.3.0 would otherwise miss the change. Pass `may_configure=False` to keep the number, if a restore from a
-    backup may have lost a later revision.
+    If the list changes on a primary key, the configuration gets a higher revision number, without which regions on
+    release 0.3.0 would miss the change. A pending rotation is abandoned if a region has left and no remaining one has
+    the new material. `may_configure=False` prevents both: pass it if a restore may have lost a later revision.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -112,11 +111,11 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
 
 
 def obtainable_pending(key: KeyRecord) -> bytes:
-    """Returns the id of the material to which the key is about to rotate, or b"" if this region lacks that material.
+    """Returns the id of a pending rotation's new key material, or b"" if this region doesn't have that material.
 
-    This is called after a region has left the multi-Region key, perhaps with the only copy of the new material. If the
-    result is b"", the caller abandons the rotation. Abandoning is safe, because the new material hasn't encrypted
-    anything yet.
+    A region that leaves a multi-Region key may take the only copy of the new material with it. The caller then stores
+    this result as the pending id, where b"" cancels the rotation. That is safe, because the new material hasn't
+    encrypted anything yet.
     """
     pending = shared_of(key).config.pending
     return pending if key.backing_key(pending) is not None else b""
@@ -190,8 +189,9 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
     """Returns the multi-Region key without its records of resolved disagreements about which regions hold the key.
 
-    A disagreement (dispute) is recorded if the local region excludes region X from the key, but a third region still
-    shares the key with X. It is resolved once X is added again, or has left the key without being forced out.
+    A disagreement (dispute) is recorded if this region doesn't list region X, but a third region shares the key with X.
+    It is resolved once this region lists X as having joined. If X was never removed by an operator, it is also resolved
+    once the key's other regions stop listing X.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
@@ -233,10 +233,10 @@ def _is_offering(shared: MultiRegion, region: str) -> bool:
 
 
 def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
-    """Whether this region has the current and the pending key material that the multi-Region key's configuration names.
+    """Whether this region has a multi-Region key's current material, and the new material of any pending rotation.
 
-    A replica that has just become the primary may still have to fetch that material. Until the material arrives, the
-    new primary must not overwrite the configuration with the ids of its own, older material.
+    A primary publishes the ids of both to the other regions. A replica that has just become the primary may still be
+    fetching them. Until then it must not publish, or it would announce its own, older material as current.
     """
     config = shared_of(key).config
     known = (b"", *(one.id for record in (key, before) if record is not None for one in record.backing_keys))

@@ -1,8 +1,10 @@
 """The rules of release 0.3.0 (region version 3) for merging another region's state of a multi-Region key.
 
-A region uses these rules until it upgrades to version 4. Each copy of a key has a ranked configuration, and the
-highest-ranked configuration alone decides which regions share the key. Nodes of release 0.3.0 may apply the same Raft
-log as this code, so the results must not change. `merge.py` has the current rules.
+A region uses these rules until it upgrades to version 4; `merge.py` has the current ones. Under these rules, if two
+regions disagree about a key's configuration, the one with the higher `rank` wins outright, including its list of the
+key's regions.
+
+Nodes of release 0.3.0 may apply the same Raft log as this code, so the results must not change.
 """
 
 from msgspec.structs import replace
@@ -26,9 +28,9 @@ from keycluster.cluster.types import ClusterTime
 def accepts(key: KeyRecord, body: ReceiveKeyReport, link: LinkRecord) -> bool:
     """Whether to merge another region's message about a multi-Region key.
 
-    Normally the sender must be in the key's list of regions. But after a restore from a backup, that list may lack a
-    newer replica. So while this region is still fetching missed writes from the sender, it accepts any message that
-    describes the sender's copy of the key.
+    Normally the sender must be in the key's list of regions. But if this region was restored from a backup, the list
+    lacks any replica that was created later. So while the link to the sender is catching up (SYNCING), an unlisted
+    sender is accepted too, provided that it reports having a copy of the key.
     """
     return body.region in shared_of(key).others or (link.state is LinkState.SYNCING and body.report is not None)
 

@@ -32,9 +32,10 @@ def admitted_by(key: KeyRecord, entry: Admission) -> str:
 
 
 def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool:
-    """Whether a report in release 0.3.0's format shows that its sender has accepted the latest ReplicateKey.
+    """Whether the region that sent `report` has created the replica that the latest ReplicateKey asked it for.
 
-    A delayed report from an earlier, deleted replica in that region doesn't count.
+    A report in release 0.3.0's format doesn't say so, and its configuration's revision is used as evidence. A delayed
+    report from an earlier, deleted replica in that region doesn't count.
     """
     config, related = report.config, shared.related_in(known.region)
     has_seen_offer = config.rank >= shared.config.rank or 0 < related.offered_at <= config.revision
@@ -42,14 +43,14 @@ def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool
 
 
 def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Yields the regions in one list of a multi-Region key's regions (`roster`) that a second list may have removed.
+    """Yields a removal entry (UNLISTED) for each region that release 0.3.0 may have removed from a multi-Region key.
 
-    Release 0.3.0 (region version 3) kept no record of removals. So a region's absence from the second list, `other`,
-    may be the only sign of its removal. Each such region is yielded as an entry that marks it as a non-member
-    (UNLISTED).
+    That release kept no record of removals, so they are inferred by comparing two lists of the key's regions. If
+    `other` dates from that release and lacks a region that `roster` has, the region is presumed removed, unless it was
+    added later.
 
-    `config` and `others_config` are the key's configurations that belong to the two lists. Nothing is yielded if
-    `config` is a later revision of `others_config`, because `other` is then merely out of date.
+    `config` and `others_config` are the key's configurations that go with the two lists. Nothing is yielded if `config`
+    is a later revision of `others_config`, because `other` is then merely out of date.
     """
     if other.horizon and not _descends(config, others_config):
         for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
@@ -66,11 +67,10 @@ def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
 
 
 def entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Iterator[Admission]:
-    """Yields the entries that bring a multi-Region key's list of regions in line with the list in `config`.
+    """Yields the additions and removals that make a multi-Region key's list of regions match `config.members`.
 
-    `config` comes from the region `sender`, which runs with the rules of release 0.3.0 (region version 3) and so keeps
-    no record of removals. If `config` lists a region that may have been removed without the sender's knowledge, that
-    one region isn't added.
+    `config` comes from `sender`, a region that follows release 0.3.0's rules and keeps no record of removals. It may
+    therefore still list a region whose removal it has missed. Such a region isn't added back.
     """
     shared, roster = shared_of(key), roster_of(key)
     previous, is_ahead = shared.related_in(sender).members, _descends(config, shared.config)
@@ -97,11 +97,11 @@ def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
 
 
 def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Refuses, with AlreadyExistsException, a ReplicateKey that an older primary region would be unable to complete.
+    """Raises AlreadyExistsException if a primary on release 0.3.0 tries to add this region back to a multi-Region key.
 
-    The case arises if this region was removed from the multi-Region key but kept its copy, and the primary then
-    replicates the key here again. A primary that runs with the rules of release 0.3.0 (region version 3) can't undo the
-    removal. Without the error, that primary would keep waiting for its replica.
+    This region was removed from the multi-Region key but kept its copy, and `report` carries a new ReplicateKey. Under
+    that release's rules (region version 3) the primary can't undo the removal, so without the error it would keep
+    waiting for its replica.
     """
     if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
         raise AlreadyExistsException(

@@ -202,7 +202,7 @@ class _Replay:
         return self._changing(key, state=KeyState.DISABLED, deletion_at=None)
 
     def _material(self, key: KeyRecord | None) -> BackingKey | None:
-        """Returns the version of imported key material that the replayed write refers to, or None if `key` lacks it."""
+        """Returns the imported key material that this revocation deletes or expires, or None if `key` lacks it."""
         if key is None or key.imported is None:
             return None
         found = imports.find_material(key, self.body.name or None)
@@ -351,7 +351,9 @@ class _Replay:
     def _binds_others(self, stored: StoredPolicy) -> bool:
         """Whether storing the same policy again would make it apply to a different user or role.
 
-        A stored policy binds each principal's ARN to a unique id, and the ARN may belong to another identity by now.
+        When a policy is stored, each principal's ARN is resolved to a unique id. If `user/alice` has since been deleted
+        and created again, the same text would now resolve to the new user. Always false unless the command sets
+        `rebinds`.
         """
         if not self.body.rebinds:
             return False
@@ -382,16 +384,16 @@ class _Replay:
         """Returns the ARN and unique id of each user and role that the policy names.
 
         A user or role that was created after the backup doesn't exist in the restored region. It gets a placeholder id
-        that matches nobody, or is left out of the result.
+        that matches nobody. If `_lost_id` offers no placeholder, it is left out.
         """
         found = ((named.arn, current_unique_id(self.state, named) or self._lost_id(named)) for named in document.names)
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
 
     def _lost_id(self, named: NamedIdentity) -> str | None:
-        """Returns a placeholder unique id for a policy's user or role that is missing after a restore from a backup.
+        """Returns a placeholder unique id for a user or role that a policy names, but that the restored region lacks.
 
-        With this id, the policy shows the principal as deleted, and won't apply to a future principal of the same name.
-        Returns None for AWS's service-linked roles, and if the region's feature version predates these placeholders.
+        The policy then treats the principal as deleted, and won't apply to a future principal of the same name. Returns
+        None for AWS's service-linked roles, and until the region is upgraded to a version that has placeholders.
         """
         if self.region.version < features.REPLAY_BY_UNIQUE_ID.since or is_aws_linked_role(self.state, named):
             return None
@@ -491,9 +493,9 @@ class _Replay:
         return Change(self._arn(key), lambda transition: drop_replica(transition, drop, drop_id=drop_id))
 
     def replace_authorities(self) -> Change | None:
-        """Returns the change that schedules new keys for the region's CAs, to repeat their replacement after a restore.
+        """Returns the change that schedules new keys for the region's CAs, because a restore brought back old ones.
 
-        Returns None if a replacement is already scheduled, or if the CAs' keys are already newer than the original
+        Returns None if a replacement is already scheduled, or if the keys have been replaced since the original
         request.
         """
         authority = load_authority(self.state, "client")

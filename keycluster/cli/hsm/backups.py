@@ -176,8 +176,8 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Writes a backup of the HSM cluster to a file.
 
-    Returns exit status 1 if the file may be incomplete. That is the case if a member didn't respond, or if a member
-    that missed a CA rotation is holding updates back until the administrator has reviewed them.
+    Returns exit status 1 if the file may lack some updates. Either an HSM node didn't respond, or a node missed a CA
+    rotation and has updates from that time which the administrator has yet to review.
     """
     with new_backup_file(options.out) as file:
         session = OfficerSession(options)
@@ -255,10 +255,10 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     header = file.header
 
     async def check_tenant() -> tuple[Tenant | None, str]:
-        """Checks that the node's token and the tenant directory (the officer's files) match the backup.
+        """Checks that the backup fits this node's kind of HSM token, and the CA in the administrator's directory.
 
-        Returns the CA from the tenant directory, decrypted, and the CA's passphrase. If the restore must recreate the
-        directory, returns None and a new passphrase.
+        Returns the unlocked CA and its passphrase. If the directory has no CA and `--new-tenant` is to recreate it from
+        the backup, returns None and a new passphrase.
         """
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):

@@ -61,10 +61,10 @@ LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their 
 
 
 def enable(options: argparse.Namespace, output: Output) -> int:
-    """Turns on the HSM cluster's support for crypto users' own keys.
+    """Lets crypto users keep their own keys in the HSM cluster.
 
-    Each HSM node needs additional key-wrapping keys to replicate crypto users' keys. Returns exit status 1 if a node
-    hasn't received the key-wrapping keys.
+    This gives each HSM node the key-wrapping keys under which users' keys are replicated. Returns exit status 1 if a
+    node hasn't received them.
     """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:

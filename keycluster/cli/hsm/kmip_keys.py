@@ -100,7 +100,7 @@ def _attribute(name: str, value: Item) -> Item:
 
 
 def _locate(member: KmipConnection, storage: StorageStatus, *attributes: Item) -> list[str]:
-    """Returns the identifiers of all matching objects, newest first."""
+    """Runs KMIP's Locate, page by page, and returns the ids of all objects with these attributes, newest first."""
     uids: list[str] = []
     while True:
         limits = integer(Tag.MAXIMUM_ITEMS, PAGE_ITEMS), integer(Tag.OFFSET_ITEMS, len(uids))

@@ -61,11 +61,13 @@ UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds ou
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
-    """Replaces the HSM cluster's CA, key-wrapping (masking) keys and backup (recovery) key, or resumes doing so.
+    """Replaces the HSM cluster's CA, key-wrapping keys and backup encryption key, or resumes doing so.
 
-    Returns exit status 1 if a member still lacks its new certificate or masking keys, or if a removed member may have
-    received the new masking keys. The status is also 1 if a member missed the rotation, and accepted updates under the
-    old CA that the administrator must now review.
+    Returns exit status 1 in any of these cases:
+
+    - An HSM node still lacks its new certificate or the new key-wrapping keys.
+    - A node may have received those keys before it was removed.
+    - A node missed the rotation and accepted updates under the old CA, which the administrator must now review.
     """
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
@@ -141,7 +143,10 @@ def _write_survivors_tenant(options: argparse.Namespace, output: Output) -> int:
 
 
 def _check_resumable(options: argparse.Namespace, session: OfficerSession) -> None:
-    """Rejects options that would have no effect, because the command only resumes an earlier rotation."""
+    """Raises CommandFailed if `hsm rotate` is resuming a CA rotation, and an option comes too late to affect it.
+
+    An example is a `--renewal-days` that differs from the value with which the rotation began.
+    """
 
     async def read_removed(officer: Officer, _known: KnownCluster, _environment: Environment) -> set[NodeId]:
         await officer.learn_members()

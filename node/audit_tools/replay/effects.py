@@ -160,9 +160,9 @@ def _delete_material(record: WriteRecord) -> Iterable[Step]:
 def _import_material(record: WriteRecord) -> Iterable[Step]:
     """Returns the steps to replay after a restore for an audited ImportKeyMaterial.
 
-    The import itself can't be repeated, but has two effects on the replay. An earlier deletion of the same material is
-    skipped. And the import's expiry date is applied, because a reimport can make the material expire sooner, which
-    revokes access.
+    The import can't be repeated, because audit records contain no key material. But it cancels any earlier deletion of
+    the same material, which is then not repeated either. If the import has an expiry date, that date is applied,
+    because a reimport can make the material expire sooner.
     """
     if record.parameters.get("validTo") is None:
         return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]
@@ -178,10 +178,10 @@ def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
-    """Returns a marker for an audited CreateGrant, which cancels the replay of earlier revocations of that grant id.
+    """Returns a marker that keeps a restore from revoking a grant again that an audited CreateGrant has recreated.
 
-    A named grant that is revoked and then created again gets the same id. Without the marker, the replay after a
-    restore would repeat the outdated revocation.
+    After a restore, the revocations made since the backup are repeated. A named grant that is revoked and then created
+    again gets the same id, so its earlier revocation must be skipped.
     """
     grant_id = record.response.get("grantId")
     return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
@@ -215,9 +215,10 @@ def _delete_alias(record: WriteRecord) -> Iterable[Step]:
 
 
 def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "") -> Steps:
-    """Returns a function that converts the audit record of a write to a user or role into a revocation of this `kind`.
+    """Returns a function that converts an audited write to a user or role into a revocation to repeat after a restore.
 
-    `owner`, `name` and `value` name the request parameters that supply the revocation's target, name and value.
+    `owner`, `name` and `value` are names of request parameters, such as `userName`. Their values in the audit record
+    become `Step.target`, `Step.name` and `Step.value`.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -229,11 +230,10 @@ def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "
 
 
 def _create_identity(kind: Revocation, noun: str) -> Steps:
-    """Returns a function that converts the audit record of CreateUser or CreateRole into a step of the replay.
+    """Returns a function that converts an audited CreateUser or CreateRole into a marker with the new unique id.
 
-    The replay repeats revocations after a restore from a backup. So the step creates nothing, and only carries the new
-    identity's unique id. If an older identity of the same name was deleted, the replay repeats that deletion, and uses
-    the id to avoid deleting the new identity.
+    Suppose that `alice` was deleted, and a new `alice` was created. After a restore from a backup, the deletion is
+    repeated. The marker's id keeps that deletion from hitting the new `alice`. The marker itself creates nothing.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -269,11 +269,11 @@ def _holder(record: WriteRecord, noun: str) -> str:
 
 
 def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = False) -> Steps:
-    """Returns a function that converts the audit record of an IAM write into a revocation of this `kind`.
+    """Returns a function that converts an IAM write's audit record into a revocation to repeat after a restore.
 
-    The revocation is repeated after a restore from a backup that predates the write. `noun` says whether the write is
-    to a user, role, group or policy. `name`, if given, is the request parameter that supplies the revocation's `name`
-    field.
+    `noun` says whether the write is to a user, role, group or policy. `name`, if given, is the request parameter whose
+    value becomes `Step.name`. With `is_undo`, the step revokes nothing, and only cancels earlier revocations of the
+    same setting.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -288,10 +288,10 @@ def _new_default(record: WriteRecord, arn: str, fields: dict[str, Any]) -> Itera
 
 
 def _create_policy(record: WriteRecord) -> Iterable[Step]:
-    """Returns the step that replays an audited CreatePolicy after a restore, as if it had set a new default version.
+    """Returns the revocation to repeat after a restore for an audited CreatePolicy.
 
-    The backup may have an older policy with the same ARN. The step restricts that older policy to the permissions that
-    the new document allows.
+    A policy may have been deleted and created again under the same ARN since the backup. The restore then brings back
+    the old policy, so the revocation restricts it to the permissions that the new document allows.
     """
     return _new_default(record, _text(record.response.get("policy"), "arn"), record.parameters)
 
@@ -446,8 +446,8 @@ def _drop_replica(record: WriteRecord) -> Iterable[Step]:
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:
     """Returns a marker for an audited write that added a region to a multi-Region key.
 
-    After a restore, revocations made since the backup are repeated from the audit trail. The marker keeps an earlier
-    removal of the added region from being repeated.
+    Suppose that a region was removed from the key after a backup, and then added again. Restoring that backup would
+    normally repeat the removal. The marker prevents that.
     """
     try:
         return [step._replace(is_undo=True) for step in _drop_replica(record)]

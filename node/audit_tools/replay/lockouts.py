@@ -82,7 +82,8 @@ class Lockout:
 class _Way(Enum):
     """The kind of access that a write gives or revokes: IAM permissions, key policy or grant, role trust, or login.
 
-    The `ANY_…` values are never assigned to a write. They are wildcards for looking up an account's revocations.
+    The `ANY_…` values index revocations whose audit record doesn't show exactly who or which key is affected. For
+    example, restricting a group's policy may affect any user of the account (`ANY_USER`).
     """
 
     PERMISSION = auto()
@@ -159,11 +160,11 @@ class _History:
         return found.values()
 
     def _causes(self, grant: _Grant) -> Iterator[tuple[Party, _Revocation]]:
-        """Yields the audited revocations for which `grant`, a write that gave access, may have been the replacement.
+        """Yields the audited revocations that may have removed the access which `grant` was meant to replace.
 
-        An example is the deletion of a user's old access key, if `grant` created a new one. Each revocation comes with
-        the affected principal. A restore repeats revocations but not new access, so that principal is left with neither
-        the old access nor the new.
+        For example, if `grant` created an access key, this yields the deletion of that user's old access key. After a
+        restore only the deletion is repeated, so the user has neither key. Each revocation comes with the affected
+        principal.
         """
         party, way = grant.party, grant.way
         for own in self._first(_Way.LOGIN if way is _Way.LOGIN else _Way.PERMISSION, party):
@@ -304,8 +305,8 @@ class _History:
     def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:
         """Records the key, user, role or group that an audited write created, if any.
 
-        A user or role that was deleted and then created again is treated as one principal. After a restore only the
-        deletion is repeated, so that principal can no longer log in.
+        Suppose that a user or role was deleted after the backup, and then created again under the same name. A restore
+        repeats only the deletion. So the creation is recorded as a login that this principal loses.
         """
         event, subject = write.record.event, self._subject(write)
         if event.operation == "CreateKey" and not is_in_effect and write.rule is not RECREATION:
@@ -339,9 +340,9 @@ def _sets_containing(party: Party) -> tuple[_Way, ...]:
 def _note(found: dict[Party, Lockout], party: Party, revocation: _Revocation, grant: _Grant) -> None:
     """Records in `found` that `party`, a principal or set of principals, may lose its access after a restore.
 
-    The cause is a pair of writes made after the backup. `revocation` took away the party's old access, and is repeated
-    after the restore. `grant` gave the party new access, and isn't repeated. A party can have several such causes, each
-    either certain or only possible. Once the party has a certain cause, its possible causes are discarded.
+    `revocation` removed the party's old access, and is repeated after the restore. `grant` gave it new access, and
+    isn't repeated. The pair is stored as the explanation. If some pairs are certain to lock the party out, the pairs
+    that only might are left out.
     """
     lockout = found.get(party)
     if lockout is None or (revocation.is_certain and not lockout.is_certain):

@@ -1,8 +1,10 @@
 """Works out which imported key material each audit record means, so that deletions can be repeated after a restore.
 
-Two cases need the key's history. First, records from the older region version 2 may have no material id, and then mean
-the key's first material. Second, a key may have been rotated after the backup, and then made unusable by deleting the
-new material. The restored key doesn't depend on that material, so it must be disabled instead.
+Two cases need the key's history:
+
+- A record written at region version 2 may have no material id. It then means the key's first material.
+- A key was rotated after the backup, and then made unusable by deleting the new material. The restored key works
+  without that material, so it must be disabled instead.
 """
 
 from collections import defaultdict
@@ -47,14 +49,13 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Updates the history of a key's imported material with one audit record, and returns the actions to replay for it.
+    """Returns the revocations to repeat after a restore for one audited write, given its key's history of imports.
 
-    The actions, such as deleting material, are to be repeated after a restore from a backup. `histories` is updated
-    only if the audit record is trusted.
+    If the audit record is trusted, it is also added to `histories`.
 
-    Suppose that a key was rotated to new material, and then made unusable by deleting that material. Restored from
-    before the rotation, the key would work again, and have no such material to delete. So that deletion is marked
-    `ROTATED_TO`, which makes the replay disable the key.
+    Only one case changes a revocation. Suppose that after the backup a key was rotated to new imported material, and
+    then made unusable by deleting that material. The restored key works without the new material, so repeating the
+    deletion would do nothing. The deletion is therefore marked `ROTATED_TO`, which disables the key instead.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:

@@ -1,8 +1,8 @@
 """Decides which revocations in the audit trail to repeat after a restore from a backup.
 
-A revocation is repeated if its audit record is covered by a signature, and no later write with a signed record has
-superseded it. If the records don't show the order of two writes, neither supersedes the other, which errs on the side
-of revoking too much.
+A revocation is repeated unless a later write has superseded it, as EnableKey supersedes DisableKey. By default, only
+audit records that are covered by a signature count, for both writes. If the records don't show the order of two writes,
+neither supersedes the other, which errs on the side of revoking too much.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -102,10 +102,10 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether this revocation must wait until the renames of IAM users have been repeated in the restored region.
+        """Whether to repeat this revocation only after the restored region's IAM users have been renamed again.
 
-        A revocation must wait if it concerns a policy that names principals. For example, whether a Deny on a user's
-        ARN locks out an administrator depends on which user has that name.
+        A restore undoes the renames made since the backup, and a policy that names principals depends on them. For
+        example, a Deny on `user/alice` locks out whichever user has that name when the policy is written.
         """
         return self.step.kind in WITH_PRINCIPALS
 
@@ -130,7 +130,7 @@ class Task:
 
 @dataclass(slots=True)
 class Write:
-    """One write to the region, merged from all of its audit records."""
+    """One API call that changed the region's state, merged from all of its audit records."""
 
     record: WriteRecord
     rule: Rule
@@ -179,11 +179,12 @@ def plan_replay(
 ) -> list[Write]:
     """Decides which revocations to repeat after a restore.
 
-    Returns the audited writes in time order, each with its revocations as tasks. The region's state isn't read here, so
-    the caller must still check whether tasks with the status `TO_REPLAY` or `UNSIGNED` are already in effect.
+    Returns the audited writes in time order, each with its revocations as tasks. Only the audit records are read. So a
+    task with the status `TO_REPLAY` or `UNSIGNED` may already be in effect in the restored region, which the caller
+    must check.
 
-    `ignored` lists the event ids of writes to skip. `root_manages` lists the ids of keys whose account's root is to
-    become a key administrator.
+    `ignored` lists the event ids of writes to skip. `root_manages` lists the ids of keys on which the account's root is
+    to be allowed to replace the key policy.
     """
     writes = _writes_of(record for record in records if not _is_part_of_restore(record, restore_time))
     slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
@@ -250,9 +251,8 @@ def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
     """Lists the KMS keys that this audited write may leave without an administrator after a restore from a backup.
 
-    Each key is returned as a `Step`, a request to the restored region, with which the caller checks that the key's
-    policy still lets somebody administer the key. Keys are listed even if the operator has chosen not to repeat the
-    write.
+    Each key is returned as the target of a `Step`. The caller turns that into a check that the restored key's policy
+    still lets somebody administer it. Keys are listed even if the operator has chosen not to repeat the write.
     """
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
@@ -268,10 +268,11 @@ def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
 def _link_tasks(writes: Sequence[Write]) -> None:
     """Completes the replayed revocations that refer to a managed policy or group created after the restored backup.
 
-    The restored region lacks such policies and groups, so their content is taken from the other audited writes. If a
-    revocation attaches such a policy or sets it as a permissions boundary, the policy's document is added to the
-    revocation. If a user joined such a group, one task is added for each of the group's policies. That task copies the
-    policy's Deny statements to the user.
+    The restored region lacks such policies and groups, so their content is taken from the other audited writes:
+
+    - A task that copies a policy's Deny statements, or makes it a permissions boundary, gets the policy's document.
+    - A user who joined a new group gets one task per policy of that group, which copies its Deny statements to the
+      user.
     """
     tasks = [task for write in writes for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]
     trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]
@@ -298,9 +299,9 @@ def _link_tasks(writes: Sequence[Write]) -> None:
 def _inherited(joining: Task, of_group: Task) -> Task:
     """Returns a task that copies the Deny statements of a group's policy to a user who joined the group.
 
-    A group that was created after a backup doesn't exist once that backup is restored, so its denials must be put on
-    the user directly. `joining` is the task that adds the user to the group, and `of_group` the task that sets the
-    group's policy.
+    If the group was created after the backup, the restored region lacks it, so the statements must be put on the user
+    directly. `joining` is the task for the audited AddUserToGroup, and `of_group` the task for the write that gave the
+    group its policy.
     """
     step = of_group.step._replace(kind=Revocation.COPY_POLICY_DENIALS, target=joining.step.target)
     return Task(step, joining.event_id, joining.status if of_group.status is Status.TO_REPLAY else Status.UNSIGNED)
@@ -377,10 +378,10 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
 
 
 def _keep_one(tasks: Sequence[Task]) -> None:
-    """Chooses which one of several conflicting revocations to repeat after a restore, and marks the rest as superseded.
+    """Picks one of several conflicting writes to repeat after a restore, if the audit trail doesn't prove their order.
 
-    The audit trail doesn't prove their order. A CancelKeyDeletion is preferred, so that no key is destroyed. Otherwise
-    the one that probably came last is chosen.
+    A CancelKeyDeletion wins, so that no key is destroyed. Otherwise the write that probably came last wins. The other
+    tasks are marked as superseded.
     """
     kept = next((task for task in tasks if task.step.kind is Revocation.CANCEL_KEY_DELETION), tasks[-1])
     for task in tasks:

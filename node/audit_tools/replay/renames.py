@@ -1,8 +1,8 @@
 """Makes a revocation that is repeated after a restore apply to the right user, role or group, despite renames.
 
-From region version 4 on, an audit record has the unique id for each name, and the revocation uses that id. Older
-records have the id only for a creation or a rename, so this module tracks each name through those events. If a name
-remains ambiguous, the write is reported for the operator to handle.
+The revocation identifies its target by unique id where possible. From region version 4 on, an audit record gives the id
+for each name. Older records give it only when an identity is created or renamed, so this module follows those events to
+find out who had a name at each time. If that remains ambiguous, the write is reported for the operator to handle.
 """
 
 import re
@@ -146,16 +146,20 @@ class _History:
             self._taken.add(new)
 
     def _holder(self, name: _Name) -> _Entity:
-        """Returns the user, role or group that has this name in the original region, before the restore."""
+        """Returns the user, role or group that had this name at the current point of the audit trail.
+
+        If the last known holder was renamed, and no trusted record shows who took the name, the result matches nobody.
+        """
         if name in self._current:
             return self._current[name]
         # Without a trusted record of who took the name, a write must not reach the one that gave it up.
         return _Entity(_NO_ID) if name in self._renamed else self._give(name, _Entity())
 
     def _only_holder(self, name: _Name) -> _Entity | None:
-        """Returns the user, role or group with this name, or None if that is ambiguous.
+        """Returns the user, role or group with this name, or None if renames have given the name to several of them.
 
-        It is ambiguous if the name may belong to one identity in the original region, and another in the restored one.
+        It is used for an audit record that may come from either the original region or the restored one. A restore
+        undoes renames, so the name could mean a different identity in each.
         """
         if name not in self._renamed:
             return self._holder(name)
@@ -179,8 +183,9 @@ class _History:
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
         """Whether a revocation that is repeated after a restore can identify this user, role or group unambiguously.
 
-        If a user's unique id is unknown, the revocation must refer to the user by name. That is ambiguous if a rename,
-        which is repeated too, may give the name to another user. Roles, groups and deleted users always pass.
+        The result is false only for an undeleted user whose unique id is unknown, and whose name is the new name in
+        some rename. The revocation would have to identify the user by name, and once the rename has been repeated too,
+        that name may belong to another user.
         """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
@@ -208,10 +213,10 @@ class _History:
         return step
 
     def _principal(self, entities: dict[_Name, _Entity], arn: str) -> str:
-        """Appends to a principal's ARN the unique id of the user or role that had the ARN when the policy was written.
+        """Returns an ARN from an audited policy, followed by the unique id of the user or role that had it at the time.
 
-        If the id is unknown and the principal has been deleted, a placeholder id is appended. If the id is unknown for
-        any other principal, the ARN is returned unchanged.
+        If the id is unknown, the ARN is returned alone. But if that principal has been deleted, it gets an id that
+        matches nobody, so that the policy can't apply to a later principal of the same name.
         """
         name = _name_in(arn)
         entity = _Entity() if name is None else entities[name]

@@ -13,9 +13,8 @@ from keycluster.node.audit_tools.replay.plan import Task
 def in_rounds(tasks: Sequence[Task]) -> Iterator[list[Task]]:
     """Splits the revocations to repeat after a restore into batches (rounds), and yields them in execution order.
 
-    The tasks within a batch can run concurrently. Ordering renames needs each user's current name, from
-    `task.resource`. So the caller must first have filled in that field, by sending each task to the region as a dry
-    run.
+    The tasks within a batch can run concurrently. The caller must first send each task to the region as a dry run. That
+    fills in `task.resource` with each IAM user's current name, which is needed to order renames.
     """
     for phase in sorted({task.phase for task in tasks}):
         due = [task for task in tasks if task.phase == phase]

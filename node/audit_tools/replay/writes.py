@@ -44,7 +44,11 @@ ERA_ROUNDING_S: Final = 2
 
 
 class Moment(NamedTuple):
-    """The time of a write. Sorting gives the probable order; `is_after` is true only if the order is certain."""
+    """The position of an audited write in time.
+
+    Audit records don't always prove which of two writes came first. Sorting gives the probable order, whereas
+    `is_after` is true only if the order is certain.
+    """
 
     era: int
     """The period of the region's clock in which the write was made, counted from the backup's.
@@ -68,10 +72,10 @@ class Moment(NamedTuple):
     """Whether the write's clock period (era) claims to have begun after the present restore."""
 
     def may_precede(self, earlier: "Moment") -> bool:
-        """Whether this write may really have happened before the write `earlier`, which is sorted ahead of it.
+        """Whether this write may have happened before the write `earlier`, although it sorts after it.
 
-        That is possible if the two writes come from copies of the region that ran at the same time, such as the
-        original and one restored from a backup.
+        A restored region's writes sort after all of the original region's. But the original may have kept running, so
+        some of its writes can be the later ones.
         """
         return self.timeline != earlier.timeline and (self.time <= earlier.time or self.is_era_ahead)
 
@@ -86,10 +90,10 @@ class Moment(NamedTuple):
         return bool(self.writer) and self.writer == other.writer and self.number > other.number
 
     def is_from(self, restore_time: datetime) -> bool:
-        """Whether this write may have been made in the restored region, and not in the original one.
+        """Whether this audited write may have been made by the region that was restored at `restore_time`.
 
-        Audit records in the format of release 0.3.0 or earlier don't say which of the two regions wrote them. For such
-        a record, the result is true if the write's time is `restore_time` or later.
+        The original region and the restored one can write to the same audit trail. Records in the format of release
+        0.3.0 or earlier don't say which of the two wrote them, so they count if their time is `restore_time` or later.
         """
         return self.era == OWN_ERA or (self.era == 0 and not self.is_foreign and self.time >= restore_time)
 
@@ -140,9 +144,9 @@ def read_writes(
 def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
     """Yields the audit records, annotated so that they can be ordered across restores and clock corrections.
 
-    Each restore or correction begins a new period, called an *era*. Timestamps are comparable only within one era. Each
-    record gets two values: its era relative to `backup_era`, and the number of restores between the backup and the
-    record.
+    Each restore or correction begins a new numbered period, an *era*, and timestamps are comparable only within one. A
+    record's `moment` gets its era, counted from the backup's, and the number of restores since the backup. Records from
+    the restored region itself (`restored_era`) get the special era `OWN_ERA`.
     """
     eras = {record.event.chain.era for record in records} - {restored_era}
     restores = sorted(era for era in eras if era > backup_era and follows_restore(era))
@@ -166,9 +170,11 @@ def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int)
 def earliest_date(sources: Sequence[Source], *, region: str, era: int, time: datetime, reporter: Reporter) -> datetime:
     """Returns the timestamp from which to read the audit trail, to find all writes that were made after `time`.
 
-    Normally the result is `time` itself. The result is earlier if the region's clock was set back after `time`, because
-    later writes may then have earlier timestamps. Each clock correction starts a new numbered period, and `era` is the
-    period that contains `time`. Corrections from earlier periods are ignored.
+    Normally the result is `time` itself. But if the region's clock was later set back, say from 12:00 to 9:00, a write
+    made after 11:00 can be stamped 9:30. So for a `time` of 11:00 the result is 9:00.
+
+    Each clock correction starts a new numbered period. `era` is the period that contains `time`, and corrections from
+    earlier periods are ignored.
     """
     while True:
         query = Query(period=Period(time.replace(microsecond=0), ALWAYS.end), operation="CorrectTime")

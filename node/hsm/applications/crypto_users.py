@@ -1,11 +1,11 @@
-"""Crypto users, and the connections of their applications.
+"""Manages crypto users, the HSM accounts as which applications log in, and their connections.
 
-Passwords and lockouts work as for `kmsuser` (`users.py`), but any number of clients may be logged in as one crypto
-user. Each client certificate names one user. So an application can't try passwords for another user, or trigger another
-user's lockout.
+Passwords and lockouts work as for `kmsuser`, the account that KMS uses (`users.py`). But any number of clients may be
+logged in as one crypto user. Each client certificate names one user, so an application can't guess another user's
+password or trigger its lockout.
 
-A certificate works only if the cluster has recorded it. The tenant's CA signs offline. If the CA's signature were
-enough, a certificate could bypass M-of-N approval, and the administrator could neither list nor revoke it.
+A client certificate works only if the cluster has a record of it. The CA's signature isn't enough, because the CA signs
+offline: such a certificate would bypass M-of-N approval, and the administrator could neither list nor revoke it.
 
 To change a password, a client must have proved that it knows the current one. The HSM node first fetches all
 acknowledged updates from its peers. Otherwise a session on a lagging node could restore a replaced password.

@@ -306,9 +306,9 @@ class ApplicationKeys:
     ) -> ObjectInfo:
         """Creates a key or other object: stores it in two AZs, and then makes it visible to clients.
 
-        If either step fails, the object is normally deleted again. But an object with CKA_DESTROYABLE false is kept,
-        because the client may have retried and finished creating that object at another HSM node. This exception
-        doesn't apply if the object's owner has been deleted.
+        If either step fails, the object is deleted again, unless it has CKA_DESTROYABLE false and its owner still
+        exists. Such an object may be in use, because the client may have retried and finished creating it at another
+        HSM node.
         """
         await self._masking.require()
         label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
@@ -461,10 +461,10 @@ class ApplicationKeys:
 
         Raises `HsmRefusal` if a member is unreachable, or a concurrent update has replaced the restriction.
 
-        First `proposal` is sent to all members, which from then on reject updates that lack the restriction. But a
-        member may still be writing a conflicting update that it accepted earlier. So the attributes are sent a second
-        time: that write queues behind the earlier one, and its acknowledgement shows that both have finished. Finally
-        this node fetches all members' updates, and checks that the restriction is still there.
+        1. Send `proposal` to all members. From then on they reject updates that lack the restriction.
+        2. Send the attributes again, as a barrier. A member may still be writing a conflicting update that it accepted
+           earlier, and acknowledges this second write only after that one.
+        3. Fetch all members' updates, and check that the restriction has survived.
         """
         name = proposal.name
         _require_everywhere((await self._others.spread(proposal)).missing)
@@ -630,10 +630,10 @@ class ApplicationKeys:
             check_deletion(name, self._objects.by_name[name].attributes)
 
     async def delete_owned(self, account: Account, *, force: bool) -> Spread:
-        """Deletes all objects that the account owns.
+        """Deletes all keys and other objects that an HSM user owns.
 
-        Objects with CKA_DESTROYABLE false are deleted only with `force`, and are otherwise skipped. An object can gain
-        that protection even after the caller has run `check_destroyable`.
+        Without `force`, objects with CKA_DESTROYABLE false are skipped. There can be some even if `check_destroyable`
+        has just passed, because a concurrent request may have set that flag.
         """
         await self._record_names(self._viewers(self._objects.owned[account]) - {account})
         owned = ((name, self._objects.by_name[name].attributes) for name in sorted(self._objects.owned[account]))

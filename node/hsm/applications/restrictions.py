@@ -15,9 +15,10 @@ STAGES: Final = 4
 
 
 class Stage(IntEnum):
-    """The replication progress of an update that restricts an object, for example by CKA_MODIFIABLE false.
+    """The progress of replicating a new restriction on an object, such as CKA_MODIFIABLE false, to all HSM nodes.
 
-    The object's attributes are written once per stage. Each write encodes its stage in its version number.
+    The stage has no field of its own. To advance it, a node writes the same attributes again, with the new stage in the
+    lowest bits of their version number.
     """
 
     PROPOSED = 0
@@ -39,11 +40,11 @@ def is_confirmed(version: int) -> bool:
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
     """Returns the version number for an update of an object's attributes.
 
-    Among concurrent updates, the highest number wins. The number is based on the time `now_ms`. Its lowest bits
-    hold `stage`, so that a reader can tell from the version alone whether the update has reached every member.
+    Among concurrent updates the highest number wins, which is normally the one with the latest time, `now_ms`. With
+    `is_stepping`, a large constant is added, so that the update also beats later concurrent ones. Pass it for an update
+    that must not be lost, such as setting CKA_DESTROYABLE to false.
 
-    `is_stepping` gives the update priority: it adds a constant that outweighs any difference in time.
-    Pass it for an update that must not be lost, such as setting CKA_DESTROYABLE to false.
+    The number's lowest bits hold `stage`, which says whether such an update has reached every HSM node.
     """
     steps, time = divmod(version, RESTRICTION_STEP)
     time = max(now_ms, time + STAGES)

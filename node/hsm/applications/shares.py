@@ -6,10 +6,10 @@ and the share's *names* are its labels and id:
 
 - A share's names are chosen at the time of sharing. If the recipient already sees the key's label or id on another
   object, the key's unique internal name is shown instead.
-- Two HSM nodes could concurrently give two shares the same name. So a new share is *provisional*, and loses every
-  clash, until its node has stored the names durably and then fetched its peers' updates. The share then keeps the
-  names that no other share has (`confirmed_names`). At least one of the two nodes sees the other's share by then, so
-  no name is confirmed twice.
+- Two HSM nodes could concurrently give two shares the same name. So a new share starts as *provisional*, and loses
+  every clash. Its node stores the names durably, fetches its peers' updates, and then confirms the names that no other
+  share has (`confirmed_names`). Both nodes store before they fetch, so at least one sees the other's share, and no name
+  is confirmed twice.
 - The key's owner can't hide a share's name and show it again: it is visible until the object is deleted or unshared.
 - If the recipient later creates an object with a share's name, the share permanently loses it (`names_to_record`).
 - A shared key's certificate gets the key's id. It also gets the key's label, unless the share has recorded a separate
@@ -181,11 +181,11 @@ def _free_names(
 def names_to_record(
     objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
 ) -> dict[bytes, SharedNames]:
-    """Returns the labels and ids that the user `recipient` sees on shared keys, where they differ from the stored ones.
+    """Returns the labels and ids that the user `recipient` sees on shared keys, if they have yet to be stored.
 
-    A difference arises when a shared key's label or id clashes with another object, because the key is then shown with
-    a substitute. The caller stores the result to make the substitute permanent. Otherwise deleting or relabelling the
-    other object would give the shared key its old label or id back.
+    For example, a shared key is labelled `tls`, and `recipient` creates its own key `tls`. The shared key is then shown
+    under a substitute label, which the caller must store. Otherwise, if `recipient` deleted or relabelled its own key,
+    `tls` would select the other user's key again.
     """
     certificates = defaultdict(list)
     for name, (key, attributes, since) in view.items():
@@ -234,10 +234,10 @@ class _Claims:
             self._sharers[selector] = owner_of(offer.content)
 
     def claim(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
-        """Reserves a PKCS #11 label or id for a shared key or certificate, among the objects that one user sees.
+        """Reserves a PKCS #11 label or id under which a user will see the shared key `key`, or its certificate.
 
-        Returns False if the value is taken: either by that user's own object, or by a shared object whose owner isn't
-        the owner of `key`.
+        Returns False if that user already sees the value on one of its own objects, or on an object that a different
+        owner has shared. Objects from the same owner may have the same value.
         """
         selector = _selector(attribute, value)
         return not self.is_own(selector, key) and self._sharers.setdefault(selector, owner_of(key)) == owner_of(key)

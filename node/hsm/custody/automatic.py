@@ -105,7 +105,7 @@ class _Series:
 
 
 class AutomaticBackups:
-    """The actor that writes, checks and deletes this member's backups. It is safe to restart."""
+    """The background task that writes, checks and deletes this HSM node's automatic backups. It is safe to restart."""
 
     def __init__(
         self,
@@ -144,10 +144,10 @@ class AutomaticBackups:
         )
 
     def _current(self) -> _Series:
-        """Returns the progress of this HSM node's automatic backups, which is reset if their settings have changed.
+        """Returns the progress of this HSM node's automatic backups, after resetting it if their settings have changed.
 
-        If the backups are failing or their check is overdue, this also clears the node's list of automatically
-        backed-up keys, so that its status doesn't rely on backups that may be gone.
+        If the backups are failing, or the store hasn't passed a check for `LATE_S`, the stored backups may be gone.
+        This call then stops counting the keys in them as backed up.
         """
         if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
             self._series = _Series(record)
@@ -249,10 +249,9 @@ class AutomaticBackups:
         return found is not None and hashlib.sha256(found.content).digest() == last.digest
 
     async def _is_shared(self, store: ObjectStore) -> bool:
-        """Whether another member, even a removed one, has written to this backup store.
+        """Whether another HSM node, even a removed one, has written to this backup directory.
 
-        The check detects a network directory that isn't mounted on this machine. The path would then be a local
-        directory, with only this member's backups in it.
+        If not, the network share is probably not mounted here, and the backups are going to this machine's own disk.
         """
         me = self._state.me
         own = backup_store.member_directory(me.cluster_id, me.node)

@@ -49,10 +49,10 @@ def member_directory(cluster_id: str, node: str) -> str:
 
 
 def id_prefix(generation: int, earlier: Sequence[ListedBackup]) -> bytes:
-    """Returns the first bytes of the next automatic backup's id, which encode `generation` and a sequence number.
+    """Returns the prefix of the next automatic backup's id: `generation`, followed by a sequence number.
 
-    `generation` is the number of CA rotations so far. The sequence number follows that of the last backup in `earlier`,
-    the member's existing backups in order. Raises `ObjectStoreFailed` if the sequence numbers are used up.
+    `generation` is the number of CA rotations so far. `earlier` lists this HSM node's backups, oldest first, and the
+    sequence number is one more than the last one's. Raises `ObjectStoreFailed` if the numbers are used up.
     """
     if earlier and earlier[-1].sequence >= SEQUENCE_MAX:
         raise ObjectStoreFailed(f"no name can follow {earlier[-1].name}: delete it")

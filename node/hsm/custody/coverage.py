@@ -95,9 +95,9 @@ class BackupCoverage:
         return (record.kind, record.content) != (FactKind.OBJECT_DELETED, SESSION_KEY_TOMBSTONE)
 
     async def write_receipt(self, contents: BackupContents) -> list[Fact]:
-        """Records which keys are in a backup file that the officer has saved, so that they count as backed up.
+        """Marks the keys in a manual backup as backed up, once the cluster's administrator has saved the file.
 
-        Returns the new records, for the caller to replicate. Raises `HsmRefusal`.
+        Returns the signed records that list those keys, for the caller to replicate. Raises `HsmRefusal`.
         """
         digests, records = sorted(map(_digest, contents.keys)), []
         for number, start in enumerate(range(0, len(digests), RECEIPT_KEYS_MAX)):

@@ -1,4 +1,4 @@
-"""A member's gate for the officer's requests, in a cluster that requires approval by M of N officers.
+"""Enforces, on one HSM node, that M of N officers (the cluster's administrators) approve administrative requests.
 
 The client announces a request and gets a challenge. The officers sign the challenge, and the client submits their
 signatures. The member then lets that client send that request once. Challenges exist only in this member's memory, so
@@ -79,7 +79,10 @@ class _PendingCommand:
 
 
 class QuorumGate:
-    """Issues challenges, verifies approvals, and admits approved requests. All methods may raise `HsmRefusal`."""
+    """Rejects an HSM administrator's request unless M of N officers have approved it by signing a challenge.
+
+    All methods may raise `HsmRefusal`.
+    """
 
     def __init__(self, state: ReplicatedState, *, clock: Clock, entropy: Entropy) -> None:
         self._state = state
@@ -171,8 +174,9 @@ class QuorumGate:
     def _has_no_effect(self, record: Fact) -> bool:
         """Whether a membership record would change nothing, and can therefore be accepted without M-of-N approval.
 
-        An outdated record still needs approval. This HSM node would forward the record, and a lagging peer might apply
-        it.
+        That is so if this HSM node stores the identical record, or if the record removes this node and it is already
+        removed. A merely outdated record still needs approval: this node would forward it, and a lagging peer might
+        apply it.
         """
         if record == self._state.store.get(record.kind, record.name):
             return True
@@ -182,10 +186,10 @@ class QuorumGate:
 
 
 def check_introduction(record: Fact, lookup: Lookup) -> None:
-    """Checks the membership record that a connecting node presents about itself, if M-of-N approval is on.
+    """Keeps a connecting HSM node from bypassing M-of-N approval with the membership record that it presents.
 
-    A node may announce a new address this way. Adding or removing a node, or changing a node's keys, raises
-    `HsmRefusal`. Those changes need approval, so their records are accepted only from nodes that are already known.
+    If approval is on, the record may announce a new address. A record that adds or removes a node, or changes a node's
+    keys, raises `HsmRefusal`. Such records are accepted only through an approved command or from a known peer.
     """
     known = lookup(FactKind.MEMBER, record.name)
     if not stored_quorum(lookup).threshold or not supersedes(record, known):

@@ -109,8 +109,8 @@ class RotationCommands:
         A rotation installs a list of nodes that was signed in advance. A node removed after the signing is still on
         that list, and would receive the cluster's new key-wrapping keys.
 
-        `present` lists the nodes that took part in the rotation. The check also fails if any of those nodes can't be
-        queried.
+        `present` lists the nodes that took part in the rotation. Any of them could know of such a removal, so the check
+        also fails if one is unreachable or lacks the new CA.
         """
         state = self._state
         peers = await self._others.ask(ReadRotation(), RotationState)

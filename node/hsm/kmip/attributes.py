@@ -23,7 +23,7 @@ NAME_CHARS_MAX: Final = 256
 
 
 class ClientPermission(Enum):
-    """The access that a client has to an attribute."""
+    """Says whether, and when, a KMIP client may set or change an attribute."""
 
     CHANGES = auto()
     """The client may add, modify and delete it at any time."""
@@ -47,7 +47,7 @@ class Rule:
 
 
 class Name:
-    """Names of the attributes that the server interprets."""
+    """The names of the KMIP attributes that the server interprets."""
 
     UNIQUE_IDENTIFIER = "Unique Identifier"
     NAME = "Name"
@@ -153,7 +153,7 @@ END_DATES: Final = (Name.PROTECT_STOP_DATE, Name.DEACTIVATION_DATE)
 
 
 class Attribute(Struct, frozen=True, array_like=True):
-    """One instance of an attribute, in its stored form."""
+    """One value of a KMIP attribute, in its stored form. `index` tells apart the values of one attribute."""
 
     name: str
     index: int
@@ -175,7 +175,7 @@ def attribute(name: str, value: Item, index: int = 0) -> Attribute:
 
 
 class AttributeInstance(Struct, frozen=True):
-    """One instance of an attribute, as returned to clients."""
+    """One value of a KMIP attribute, as returned to clients. `index` tells apart the values of one attribute."""
 
     name: str
     index: int
@@ -184,7 +184,7 @@ class AttributeInstance(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class RequestAttribute:
-    """An attribute as supplied in a request."""
+    """A KMIP attribute as a client sent it. The index and the value may be absent."""
 
     name: str
     index: int | None
@@ -253,7 +253,7 @@ def modified(attributes: tuple[Attribute, ...], given: RequestAttribute, state: 
 
 
 def deleted(attributes: tuple[Attribute, ...], name: str, index: int | None) -> tuple[Attribute, ...]:
-    """Returns the attributes after Delete Attribute."""
+    """Returns an object's attributes after a KMIP Delete Attribute operation. Raises `KmipRefusal`."""
     if RULES.get(name, OWN).client is not ClientPermission.CHANGES:
         raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"{name} can't be deleted")
     old = find(attributes, name, index or 0)
