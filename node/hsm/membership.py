@@ -235,10 +235,9 @@ class MembershipCommands:
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
         """Exports the cluster's masking (key-wrapping) key, encrypted for the joining member `node`.
 
-        Raises `HsmRefusal` if this member hasn't synchronised with an existing peer since it started, unless `node` is
-        its only peer. The join must wait because a restarted member begins to serve after synchronising with any one
-        peer. If the new, empty node became that peer, the member would serve without the updates that it missed while
-        down.
+        Raises `HsmRefusal` if this member hasn't caught up from a peer since it started, unless `node` is its only
+        peer. A restarted member begins to serve once it has caught up from any one peer. If the join went ahead, that
+        peer could be the new, empty node. The member would then serve without the updates that it missed while down.
         """
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
@@ -256,8 +255,8 @@ class MembershipCommands:
     async def take_relayed(self, request: RelayAccessRecords) -> Taken:
         """Stores records of users and revocations that the administrator's client has copied from another HSM node.
 
-        Only records signed by a current cluster member are accepted. Anybody with a removed node's disk could use that
-        node's signing key to forge records.
+        Only records signed by a current cluster member are accepted. A removed node's signature proves nothing, because
+        anybody with that node's disk could use its signing key.
         """
         members = self._sharing.azs()
         allowed = [fact for fact in request.facts if _is_access_record(fact) and fact.origin in members]
@@ -301,7 +300,10 @@ class MembershipCommands:
         return Facts(members, shown, last, chain.id, rotations, is_trusted)
 
     def _page(self, after: int, is_wanted: Callable[[Fact], bool]) -> tuple[tuple[Fact, ...], int]:
-        """Returns a page of this HSM node's replicated records that pass `is_wanted`, and the next page's `after`."""
+        """Returns one page of this HSM node's replicated records, filtered by `is_wanted`, and a cursor.
+
+        Pass the cursor as `after` to get the next page.
+        """
         facts: list[Fact] = []
         last, size = after, 0
         for place, fact in self._sharing.store.after(after):

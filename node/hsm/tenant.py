@@ -122,15 +122,18 @@ class Tenant:
         return CaChain(first, self.rotations)
 
     def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
-        """Returns a copy that uses the new CA in a rotation's `record`, and keeps the old CA's key as retired."""
+        """Returns the administrator's credentials as they will be after the CA rotation that `record` describes.
+
+        `private_key` is the new CA's key. The old CA's key is added to `retired_keys`.
+        """
         authority = Authority(AuthorityName.PEER, content_of(record, Rotation).ca, private_key)
         retired_keys = (*self.retired_keys, self.authority.private_key)
         return Tenant(self.cluster_id, authority, (*self.rotations, record), None, True, retired_keys)
 
     def earlier(self, ca: bytes) -> "Tenant | None":
-        """Returns the officer's credentials for `ca`, a CA that a rotation has since replaced.
+        """Returns the administrator's credentials as they were when `ca`, an earlier CA of the cluster, was current.
 
-        Returns None if that CA's private key is no longer available in this object.
+        Returns None if that CA's private key wasn't kept, as after a restore from a backup.
         """
         generation = self.chain.cas.index(ca)
         kept = len(self.retired_keys) - (len(self.rotations) - generation)
@@ -252,8 +255,8 @@ def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
 def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
     """Copies `officer.sealed`, the file with the CAs' encrypted private keys, and returns the copy's path.
 
-    The file may hold a proposed CA from an interrupted CA rotation. Restoring a backup discards that CA, so the restore
-    saves this copy first.
+    A restore calls this if a CA rotation was interrupted. The restore drops that rotation's new CA from the file, but
+    some old HSM nodes may already have switched to it. The copy preserves the key that is needed to manage them.
     """
     path = folder / f"{OFFICER_NAME}.before-restore"
     disk.replace(path, disk.read(folder / OFFICER_NAME) or b"")

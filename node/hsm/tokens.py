@@ -28,11 +28,14 @@ async def prepare_token(
     pins: TokenPins | None = None,
     save: Callable[[HsmSecrets], Awaitable[None]] | None = None,
 ) -> HsmSecrets:
-    """Initialises a new node's PKCS #11 token, or adopts one that the tenant has initialised. Idempotent.
+    """Prepares a new HSM node's PKCS #11 token for use. Idempotent.
 
-    If `pins` is None, the node derives the PINs from its own secret. Derived PINs must never be tried on somebody
-    else's token, because tokens lock or erase themselves after a few wrong PINs. So before initialising a token, the
-    node marks the token as its own: it adds the token's label to `secrets` and calls `save`.
+    Pass `pins` if the administrator has already initialised the token. Otherwise the node initialises a free token,
+    with PINs derived from its own secret.
+
+    Derived PINs must never be tried on somebody else's token, because tokens lock or erase themselves after a few wrong
+    PINs. So the node adds the token's label to `secrets` and calls `save` before initialising it. A retry can then tell
+    the node's own token from somebody else's.
 
     Returns the updated secrets. Raises `TokenFailed`.
     """

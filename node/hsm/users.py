@@ -4,12 +4,12 @@ Five different wrong passwords in a row on one HSM node lock the user on all nod
 attacker can't disconnect a KMS region by guessing passwords. Only the administrator can unlock a user, by setting a new
 password, which revokes the user's sessions.
 
-Each update raises the version number of the user record that it was based on, and the highest version wins a conflict.
-A lockout raises the number by the smallest step, so a lockout never overrides a concurrent update of the same record
-version.
+If two nodes update a user's record concurrently, the higher version number wins. A lockout adds only 1 to the version,
+and all other updates add more. So if a lockout and a password change start from the same version, the change wins.
 
-Except for crypto users (`applications/crypto_users.py`), a user can be logged in from only one client at a time. A
-client is a key that the tenant's CA has certified; all nodes of a region present the same one.
+Except for crypto users (`applications/crypto_users.py`), a user can be logged in from only one client at a time.
+Clients are told apart by the public key in their TLS certificate. All nodes of a KMS region use the same key, and so
+count as one client.
 """
 
 import hmac
@@ -249,8 +249,9 @@ class PasswordLogins(ABC, Generic[U]):
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
         """Returns the next password version (epoch) for a user. Storing a new epoch revokes the user's sessions.
 
-        The epoch is based on the clock. With a plain counter, an HSM node that missed one password reset would reuse
-        that reset's epoch for a second reset. Sessions opened between the two resets would then survive.
+        The epoch is a timestamp, because a counter could repeat. Suppose that one password reset raised it from 4 to 5.
+        An HSM node that missed that reset would also choose 5 for the next one, and so fail to revoke the sessions
+        opened between the two.
         """
         return max(base.epoch + 1, self._clock.wall())
 
@@ -283,9 +284,9 @@ class PasswordLogins(ABC, Generic[U]):
 
 
 class Users(PasswordLogins[UserFact]):
-    """Manages the HSM users as which services log in, such as KMS's `kmsuser`, and tracks the connected clients.
+    """Manages the HSM's service accounts, such as `kmsuser` for KMS, and tracks the connected clients.
 
-    Crypto users, as which applications log in, and their connections are managed in `applications/crypto_users.py`.
+    Applications log in as crypto users instead, which `applications/crypto_users.py` manages.
     """
 
     kind = FactKind.USER
@@ -330,10 +331,10 @@ class Users(PasswordLogins[UserFact]):
             await self._take_over(client, request.user, (await self._authenticate(request)).epoch)
 
     async def _take_over(self, client: ClientSession, name: str, epoch: int) -> None:
-        """Logs the client in, unless another client is logged in as this user on any member.
+        """Logs the client in, unless another client is logged in as this user, here or on a peer that responds.
 
-        The login is registered locally before the other members are asked. So two concurrent logins on different
-        members can't both succeed.
+        The login is registered locally before the peers are asked. So if two clients log in concurrently at two
+        connected HSM nodes, at least one node sees the other's login and refuses its own.
         """
         before = client.role, client.user, client.epoch
         client.role, client.user, client.epoch = None, name, epoch
@@ -372,8 +373,8 @@ class Users(PasswordLogins[UserFact]):
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
         """Deletes an HSM user, or blocks a KMIP client.
 
-        A KMIP client normally has no user record, so it is blocked by storing a deleted user under its name. Raises
-        `HsmRefusal`.
+        A KMIP client authenticates by certificate, and normally has no user record to delete. To block it, this creates
+        a user record with the client's name, already marked as deleted. Raises `HsmRefusal`.
         """
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
             base = self._snapshot(name)

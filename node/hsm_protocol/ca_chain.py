@@ -68,8 +68,8 @@ class CaChain:
     def ids(self) -> tuple[bytes, ...]:
         """The ids of all CAs that the tenant has had, oldest first.
 
-        An HSM node sends such an id to tell its peers which CA it uses. The first CA's id is the empty string, to match
-        older nodes (link protocol version 2), which send no id.
+        An HSM node sends one of these ids to tell its peers which CA it uses. Nodes on older releases (link protocol
+        version 2) know only the first CA and send no id, so the first CA's id is b"".
         """
         return b"", *map(ca_id, self.cas[1:])
 
@@ -102,10 +102,11 @@ class CaChain:
         return chain
 
     def check_generation(self, record: Fact) -> None:
-        """Raises `RecordRefused` if a record claims to belong to a CA rotation that hasn't happened yet.
+        """Raises `RecordRefused` if a replicated record is numbered for a CA rotation that hasn't happened yet.
 
         A rotation is meant to lock out an attacker who has stolen the cluster's keys. Without this check, they could
-        plant a record in advance, such as key material that they know, which would pass as created after the rotation.
+        plant key material that they know, and give it the next rotation's number. After that rotation, the material
+        would look new and be trusted.
         """
         claimed = {FactKind.KEY: masking_generation(record), FactKind.MASKING_GENERATION: record.version}
         if record.kind is FactKind.ROTATION_ATTEMPT:

@@ -258,19 +258,19 @@ def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
 
 
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
-    """Returns a new name for a key's replicated record, so that the HSM node `keeper` can take the record over.
+    """Returns the name under which the HSM node `keeper` stores a key record that it takes over from another node.
 
-    This is needed when the node that created the key has left the cluster, and `keeper` signs the record instead. The
-    name must change because a key record's name includes the signing node.
+    If the signature of a key's creator is no longer accepted, `keeper` signs the record instead. A key record's name
+    includes its signer, so the name must change too.
     """
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
     return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))
 
 
 def masking_generation(fact: Fact) -> int:
-    """Returns which masking (key-wrapping) key encrypts the key in this record: 0 for the cluster's original one.
+    """Returns the number of the key-wrapping (masking) key under which the key in this record is wrapped.
 
-    The number is n for the masking key that the cluster's nth rotation introduced.
+    The cluster's original masking key is number 0. Each CA rotation adds one with the next number.
     """
     found = _GENERATION.search(fact.name, KEY_NAME_BYTES)
     return int(found[1]) if found else 0

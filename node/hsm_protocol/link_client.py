@@ -68,7 +68,10 @@ class _PendingBatch:
 
 
 class HsmLink:
-    """A connection to an HSM node. Open one with `connected`."""
+    """A client's connection to an HSM node, which carries concurrent requests.
+
+    Open one with `async with connected(...)`.
+    """
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream

@@ -1,7 +1,7 @@
-"""Builds and stores the reports in which linked regions keep each other informed about themselves.
+"""Builds and stores the status reports that two regions exchange while they replicate multi-Region keys.
 
-A report has the accounts that the sender replicates, its nodes' addresses, and its incarnation number, which tells a
-restored copy of the region from the original.
+A report lists the accounts whose keys the sender replicates, and the addresses of its nodes. It also has a fencing
+token (`incarnation`), which distinguishes a region that was restored from a backup from the original.
 """
 
 from msgspec.structs import replace

@@ -5,12 +5,12 @@
     client: Report       server: Report           Repeated as a ping.
     client: Payload      server: Payload | Failed
 
-Instead of any response the server may send an unsigned `Refused`, and close the connection. That only explains a
-failure to operators: no decision depends on it.
+The server may replace any response with an unsigned `Refused`, and close the connection. As it could be forged, that
+message is used only to explain the failure to operators.
 
-A signature covers the handshake, the sender's side, the message's sequence number and its content. The handshake
-includes both nonces, the server's TLS certificate, and both regions' names, ids and keys. So a message is valid at one
-position of one connection, and nobody can sit between the two ends.
+A signature covers the handshake, the sender's role (client or server), and the message's sequence number and content.
+The handshake includes both nonces, the server's TLS certificate, and both regions' names, ids and keys. So a message
+can't be replayed, reordered or moved to another connection, which also rules out a man in the middle.
 """
 
 from hashlib import sha256
@@ -107,10 +107,10 @@ class Session:
         self._received = 0
 
     def belongs_to(self, link: OpenLink) -> bool:
-        """Whether this connection's handshake is still valid for the current state of the link between the regions.
+        """Whether this connection may stay open, given `link`, the current record of the link between the two regions.
 
-        The handshake becomes invalid once the link has new keys, or an operator has confirmed the link again, as after
-        a restore.
+        The result is false if either region's identity or keys have changed since the handshake. It is also false if an
+        operator has since run `region link confirm` in this region, as is needed after a restore.
         """
         old = self._link
         return (link.here, link.there, link.record.incarnation) == (old.here, old.there, old.record.incarnation)
@@ -140,7 +140,10 @@ class Session:
 
 
 class FrameReader:
-    """Reads messages (frames) from another region, which must wait for a response before it sends the next one."""
+    """Reads messages (frames) from a connection to another region, one at a time.
+
+    Pipelining is a protocol error: the other region must wait for a response before it sends its next message.
+    """
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream

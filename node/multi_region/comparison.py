@@ -55,11 +55,11 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
 
 
 def _awaits_offer(shared: MultiRegion, region: str) -> bool:
-    """Whether `region` may still be waiting for the ReplicateKey request that creates its copy of the key.
+    """Whether a multi-Region key's replica in `region` has been requested, but may not exist yet.
 
-    Three regions are involved: the primary's region, this region and `region`. The result is true if the primary has
-    begun to replicate the key to `region`, but this region has never heard from `region` about the key. The primary's
-    request may have been lost, so `region` may lack the key.
+    For example, the primary in region A has begun ReplicateKey to region C. This region, B, knows that, but has never
+    heard from C about the key. A's request may have been lost, so B can't expect C to have the key. The result is
+    always false if the primary is in this region or in `region`.
     """
     if shared.roster is None or shared.config.primary in (shared.region, region):
         return False
@@ -67,9 +67,9 @@ def _awaits_offer(shared: MultiRegion, region: str) -> bool:
 
 
 def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: Compare) -> Differences:
-    """Handles another region's list of hashes of multi-Region keys, and returns the keys whose hash differs here.
+    """Compares another region's hashes of multi-Region keys with the local ones, and returns the keys that differ.
 
-    A key is treated as nonexistent if the link isn't allowed to replicate its account.
+    If a key's account isn't enabled for replication to that region, the response is as if the key didn't exist.
     """
 
     def digest_of(key_id: KeyId) -> bytes:
@@ -86,9 +86,11 @@ def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: C
 def _digest(key: KeyRecord, clock: int, link: LinkRecord, peer: LinkPeer) -> bytes:
     """Returns the hash of a multi-Region key's state that two regions compare to detect a disagreement.
 
-    One region requests the comparison, and the other responds. In both regions, `clock` must be the logical clock of
-    the responder's copy of the key. The hash is salted with the key's lineage, a random id that only holders of the key
-    know. So other regions can't use the hash to test guesses about the key's state.
+    `clock` is the logical clock of the key's copy in the region that responds to the comparison. That region passes its
+    current value, and the requesting region passes the last value that it has heard.
+
+    The hash is salted with a random id that only the key's regions know (its lineage). So no other region can use the
+    hash to test guesses about the key's state.
     """
     shared = shared_of(key)
     agreed = (shared.config.rank, sorted(material_ids(key))) if shared.shares_with(link.region, peer.region_id) else ()

@@ -75,9 +75,10 @@ class KeyList(Part, frozen=True, tag=3):
 
 
 class Compare(Part, frozen=True, tag=4):
-    """Sends a linked region the expected hash of each of these keys, and asks which hashes don't match its copies.
+    """An anti-entropy request: asks another region which of its multi-Region keys don't have the expected state.
 
-    A region that still runs the older region version 3 doesn't support this request, and rejects it.
+    Each key's expected state is sent as a hash. A region that hasn't been upgraded to region version 4 rejects the
+    request.
     """
 
     keys: Annotated[tuple[tuple[KeyId, bytes], ...], Meta(max_length=COMPARED_MAX)]  # Each key's id and digest.
@@ -124,9 +125,11 @@ def request_for(
 ) -> KeyMessage:
     """Builds the message that sends a multi-Region key's state to `region`.
 
-    If the key doesn't exist here, or `region` isn't entitled to its state, the message has just the account and the key
-    id. `knows_lineage` skips the check of that entitlement. Set it if `region` has proved that it holds the key, by
-    presenting the key's lineage, a random id that only holders know.
+    The message has only the account and the key id if the key doesn't exist here, or if `region` isn't known as one of
+    the key's regions.
+
+    Set `knows_lineage` to send the state to an unknown region that has proved that it has a copy. The proof is the
+    key's *lineage*, a random id that only the key's regions know.
     """
     key = load_key(state, key_id)
     if key is None or not is_related(key, account, None):
@@ -220,9 +223,10 @@ def command_for(
 
 
 def _without_later_fields(report: KeyReport, version: int) -> KeyReport:
-    """Returns another region's report of a key without the fields that are newer than this region's `version`.
+    """Clears the fields of another region's report about a key that this region hasn't been upgraded to use yet.
 
-    During a rolling upgrade, upgraded nodes must ignore those fields, as the nodes on the older release do.
+    `version` is the feature level that all nodes of this region support. During a rolling upgrade, nodes on the old
+    release ignore the newer fields, and the upgraded nodes must behave the same way.
     """
     if version < features.ANNOUNCED_DELETIONS.since:
         report = replace(report, is_pending_deletion=False)

@@ -120,20 +120,21 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
 
 
 def lost_copy_of(key: KeyRecord) -> str:
-    """Returns the region that had this multi-Region key's last other copy, if that copy was lost. Otherwise returns "".
+    """If the loss of another region's copy has left this multi-Region key as the only one, returns that region's name.
 
-    The result is also "" if the key is pending deletion, or still lists other regions. A separate warning covers the
-    loss of a region that is still listed.
+    Otherwise returns "". The result is also "" if the key is pending deletion, or an operator has accepted the single
+    copy. A lost region that the key still lists isn't returned either, because a separate warning covers it.
     """
     shared = shared_of(key)
     return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
-    """Returns the regions that this region excludes from a multi-Region key, but that a linked region still includes.
+    """Returns the regions that a linked region lists as having this multi-Region key, but that this region doesn't.
 
-    An excluded region is left out if the disagreement is only replication lag: the news of its removal is already
-    queued for the linked regions that disagree.
+    For example, this region has removed C from the key's regions, but region B still lists C. C normally isn't returned
+    while an update for B is waiting to be sent (B is in `queued`), because B may just not have heard of the removal
+    yet.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -197,10 +198,10 @@ def _lacks_material(key: KeyRecord) -> bool:
 
 
 def may_be_behind(state: StateReader, key: KeyRecord, backing_key_id: bytes) -> bool:
-    """Whether another region's copy of this multi-Region key may have encrypted with material that this region lacks.
+    """Whether key material that is missing here, `backing_key_id`, may exist in another region's copy of the key.
 
-    The result is true only if there is evidence that this region is behind, such as an unfinished restore or a
-    disagreement between the regions.
+    If so, Decrypt reports the key as unavailable instead of the ciphertext as invalid. The result is true only if there
+    is evidence that this region is behind, such as an unfinished restore or a disagreement between the regions.
     """
     shared = key.multi_region
     if shared is None:

@@ -84,9 +84,10 @@ class KeyReplicator:
             await self._send_queued(channel)
 
     async def _keep_comparing(self, channel: LinkChannel) -> None:
-        """Compares all keys with the linked region periodically.
+        """Periodically compares all multi-Region keys with their copies in the linked region (anti-entropy).
 
-        The first comparison starts immediately, because the link or its peer may have changed.
+        The first comparison doesn't wait for the interval. This task restarts whenever the link changes, for example
+        after the other region was restored, and the copies may then differ.
         """
         while region_version(self._consensus.view) < features.REPLICA_COMPARISON.since:  # noqa: ASYNC110
             await trio.sleep(COMPARE_RETRY_S)
@@ -104,8 +105,8 @@ class KeyReplicator:
     async def _note_comparison(self, region: str) -> None:
         """Records in the Raft log that this leader has compared all multi-Region keys with their copies in `region`.
 
-        Before recording, the leader waits for `region` to acknowledge the queued key updates. The wait has a short
-        timeout, so that one stuck key can't block the record.
+        The leader first waits for `region` to acknowledge the key updates that are already queued for it. After
+        `QUEUE_S_MAX` seconds it goes ahead anyway, so that one key that fails to replicate can't hold it up.
         """
         view = self._consensus.view
         if region_version(view) < features.FAILBACK.since or is_compared(view, region, view.applied_term):
@@ -246,11 +247,11 @@ class KeyReplicator:
             after = listed.next
 
     def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
-        """Whether `region` has a copy of this multi-Region key that the local region has no record of.
+        """Whether `region` has a replica of one of this region's multi-Region keys, without this region knowing of it.
 
-        That happens if the local region was restored from a backup older than the copy. To prove that it has a copy,
-        `region` must present the key's `lineage`, a random id that only the key's regions know. Otherwise any linked
-        region could claim to be a replica, and would be sent the key's state.
+        That happens if this region was restored from a backup taken before the replica was created. As proof, `region`
+        must present the key's `lineage`, a random id that only the key's regions know. Otherwise any linked region
+        could claim to have a replica, and would be sent the key's state.
         """
         view = self._consensus.view
         key = load_key(view, key_id)
@@ -282,10 +283,10 @@ class KeyReplicator:
                     keys.remove(key)
 
     def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
-        """Returns the ids of a multi-Region key's material versions that this region reports as already held.
+        """Returns the ids of the versions of a multi-Region key's material that this region doesn't need to fetch.
 
-        Each request to the other region lists these ids, so that only missing material is sent back. If an exchange
-        leaves the set unchanged, repeating the request would fetch nothing new.
+        Each request to the other region lists these ids, so that only missing versions are sent back. The caller
+        compares the ids before and after a request, to stop fetching once nothing new arrives.
         """
         return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)
 

@@ -63,11 +63,11 @@ class KmipHost:
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
         """Encrypts data in the HSM's token, under the internal key that protects all stored KMIP objects.
 
-        No HSM user can use the internal key directly, and KMIP clients can't choose a different key. So if the key's
-        material can no longer encrypt, this method generates new material and retries.
+        If that key doesn't exist yet or can no longer encrypt, this method generates new material for it and retries.
+        Nobody else could fix that: no HSM user has access to the key, and KMIP clients can't choose another.
 
-        Material stops encrypting after the cluster's key-wrapping keys are rotated, or when its quota of AES-GCM
-        encryptions runs out. HSM nodes share that quota, so losing nodes can also exhaust it.
+        Material stops encrypting when the cluster's key-wrapping keys are rotated, or when its quota of AES-GCM
+        encryptions runs out. The quota is divided among the HSM nodes, so part of it is lost with each lost node.
         """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))

@@ -66,10 +66,11 @@ async def locate(call: Call, fields: Fields) -> Payload:
 
 
 def _selects_shared(wanted: Attribute) -> bool:
-    """Whether a Locate request explicitly asks for the keys that HSM crypto users have shared with the client.
+    """Whether a KMIP Locate filter asks for the keys that other HSM users (crypto users) have shared with the client.
 
-    All other searches omit shared keys. Otherwise any crypto user could share a key that matches a client's search, and
-    so trick the client into encrypting under that key.
+    Two filters do: the Object Group `crypto-user`, and a Name that begins with `crypto-user/`. All other searches omit
+    shared keys. Otherwise a crypto user could share a key that matches a client's search, and so trick the client into
+    encrypting under that key.
     """
     if wanted.name == Name.NAME:
         return (Fields(wanted.value).text(Tag.NAME_VALUE) or "").startswith(CRYPTO_USER)

@@ -76,17 +76,17 @@ class ManagedObjectStore:
         return found if found is not None and found.owner == owner else None
 
     async def create(self, objects: Sequence[ManagedObject]) -> None:
-        """Stores new objects, and returns once they are on disk in two AZs.
+        """Stores new KMIP objects, and returns once they are on disk in two AZs.
 
-        An object that an earlier, failed attempt has already stored here is only replicated.
+        A failed call can be retried. Objects that are already on this node's disk are then just sent to its peers.
         """
         await self._shared.create(objects)
 
     async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
-        """Replicates a KMIP object's earlier revocation or destruction to enough HSM nodes to make it durable.
+        """Sends an already revoked or destroyed KMIP object to the other HSM nodes again, so that its state is durable.
 
-        `weight` identifies the kind of update: revocation or destruction. Returns True if the original request had
-        failed on this node for lack of replicas, and is now complete.
+        `weight` says which operation the client is requesting: Revoke or Destroy. Returns True if the same operation
+        failed here earlier because too few nodes stored it, and this call has completed it.
         """
         return await self._shared.confirm(kept.uid, weight)
 

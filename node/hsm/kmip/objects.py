@@ -123,9 +123,9 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
         """Returns a copy of the object with new attributes, and with `now_s` as its Last Change Date.
 
-        If the object is already activated, its Last Change Date is never set earlier than its Activation Date. `state`
-        compares those two dates, so an update on a node with a slow clock would otherwise make the object Pre-Active
-        again.
+        There is one exception: for an object that has been activated, the Last Change Date never moves to before the
+        Activation Date. Having changed at or after its Activation Date is the evidence that an object was activated,
+        whatever the local clock says. An update on a node with a slow clock must not make it Pre-Active again.
         """
         if (activated_s := self.number(Name.ACTIVATION_DATE)) is not None and activated_s <= self.changed_s:
             now_s = max(now_s, activated_s)

@@ -113,7 +113,10 @@ class SharedObjects:
         return self._sharing.store.get(FactKind.OBJECT_DELETED, token_key) is not None
 
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
-        """Whether this KMIP object is left over from a failed creation on this HSM node, and is unmodified since."""
+        """Whether this HSM node stored the KMIP object for a Create or Register request that hasn't succeeded.
+
+        The result is false if the object has been modified since.
+        """
         return kept.version == 1 and (
             kept.uid in self._unacknowledged or _name(kept.uid) in self._sharing.store.withheld
         )
@@ -140,11 +143,13 @@ class SharedObjects:
             raise _too_few_copies()
 
     async def confirm(self, uid: str, weight: VersionStep) -> bool:
-        """Sends a KMIP object's revocation or destruction to all members, to make sure that it is durable.
+        """Sends an already revoked or destroyed KMIP object to the other HSM nodes again, so that its state is durable.
 
-        Call this before telling a client that the object is already revoked or destroyed. `weight` identifies the kind
-        of update: revocation or destruction. Returns True if the original request had failed on this member, and is now
-        complete. Raises `HsmRefusal` if too few members store the update.
+        Call this before telling a client that the object is already revoked or destroyed. Raises `HsmRefusal` if too
+        few nodes store it.
+
+        `weight` says which operation the client is requesting: Revoke or Destroy. Returns True if the same operation
+        failed here earlier because too few nodes stored it, and this call has completed it.
         """
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None

@@ -1,8 +1,8 @@
-"""Gives KMIP clients access to keys that stay inside the HSM tokens and are never exported in plaintext.
+"""Lets KMIP clients use keys that never leave the HSM in plaintext.
 
-Each KMIP owner (a client or a group of clients) acts as the HSM user `kmip/OWNER`. An owner can use its own private
-keys, and any keys that crypto users have shared with that owner. A shared key appears as a read-only KMIP object, which
-is built on demand and not stored.
+A KMIP client, or a group of clients that share their objects, is called an *owner*. It acts as the HSM user
+`kmip/OWNER`. It can use its own private keys, and any keys that crypto users have shared with it. A shared key appears
+as a read-only KMIP object, which is built on demand and not stored.
 """
 
 from collections.abc import Iterator
@@ -111,10 +111,10 @@ class TokenKeys:
                 raise
 
     async def remove_share(self, owner: str, uid: str) -> Attribute | None:
-        """Ends the access of a KMIP client or group (`owner`) to a key that a crypto user has shared. Idempotent.
+        """Lets a KMIP client or group (`owner`) give up its access to a key that was shared with it. Idempotent.
 
-        The key itself isn't deleted. On success, returns the KMIP Object Group attribute that all shared keys carry.
-        Returns None if the key `uid` was never shared with `owner`.
+        The client requests this by deleting the key's Object Group attribute, so that attribute is returned for the
+        response. The key itself isn't deleted. Returns None if the key `uid` was never shared with `owner`.
         """
         try:
             account, name = _account(owner), bytes.fromhex(uid.removesuffix(PUBLIC_SUFFIX))
@@ -157,10 +157,10 @@ def _account(owner: str) -> Account:
 
 
 def _as_objects(owner: str, info: ObjectInfo) -> list[ManagedObject]:
-    """Presents a key that a crypto user has shared with `owner` as KMIP objects: one for AES, two for a key pair.
+    """Builds the KMIP objects through which the client `owner` sees a key that another HSM user has shared with it.
 
-    Returns [] for other key types, and for keys that belong to `owner`. An owner's own key already has a stored KMIP
-    object, and a second object would bypass the stored object's restrictions.
+    An AES key gives one object, a key pair two, and anything else none. The client's own keys also give none. Each of
+    those already has a stored KMIP object, and a second object would bypass the stored one's restrictions.
     """
     key_type, usage, uid = info.key_type, Usage(info.usage), info.name.hex()
     if key_type is None or key_type is KeyType.HMAC or info.owner == _account(owner).name:

@@ -76,7 +76,9 @@ async def found_cluster(
 async def join_cluster(
     config: HsmConfig, officer: Officer, *, environment: Environment, pins: TokenPins | None = None
 ) -> HsmMember:
-    """Adds a member through an existing one. If the node has already joined, updates its address instead.
+    """Adds the HSM node that `config` describes to a running cluster.
+
+    If the node has already joined, only its membership record is updated, for example with a new address.
 
     Raises `OfficerFailed`, `SealError`, `TokenError` or `LinkLost`.
     """
@@ -117,10 +119,11 @@ async def join_cluster(
 
 
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
-    """Raises `OfficerFailed` if a node can't join safely, because an interrupted CA rotation may still take effect.
+    """Stops a new HSM node from joining, with `OfficerFailed`, while an interrupted CA rotation may still take effect.
 
-    The rotation would install a member list from before the join, and so drop the new node. Joining is safe only under
-    two conditions: all members respond, and every member that was asked to begin the rotation has been removed.
+    The rotation would install a member list from before the join, and so drop the new node. After an interrupted
+    rotation, a join therefore requires that all members respond, and that each node to which the rotation request was
+    sent has been removed.
 
     This check runs in the administrator's client, because some members may not know of the rotation and would accept
     the join.

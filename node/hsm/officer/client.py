@@ -78,7 +78,7 @@ class Responses(Generic[T]):
 class Outcome:
     """The result of an administrator's update: which HSM nodes missed the update, and whether enough AZs stored it.
 
-    The nodes that received the update apply it even if `is_durable` is false.
+    An update is never rolled back. Even if too few AZs stored it, it stays in effect on the nodes that received it.
     """
 
     missing: tuple[NodeId, ...] = ()
@@ -251,9 +251,9 @@ class Officer:
         Each responding node issues a challenge, and the officers sign all challenges together. Nothing happens if no
         node requires approval. Raises `ApprovalFailed`.
 
-        `untrusted` is a possibly compromised node, which could try to block the command with a bogus challenge. That
-        node's challenge is included only if it is plausible. The challenge must either name the expected M-of-N
-        setting, `quorum`, or have the same setting and roughly the same expiry as another node's challenge.
+        `untrusted` names a node that may be compromised. So that it can't block the command with a bogus challenge, its
+        challenge is ignored except in two cases. The first is that the challenge has the expected M-of-N setting,
+        `quorum`. The second is that another node's challenge has the same setting and roughly the same expiry.
         """
         challenges: dict[HsmMember, Challenge] = {}
 
@@ -380,19 +380,20 @@ class Officer:
     ) -> Spread:
         """Permanently removes the HSM node `node` from the cluster. Raises `OfficerFailed` or `LinkLost`.
 
-        A reachable node destroys its keys. Before that, the call waits until every other responding member has all the
-        node's records. `force` skips that wait.
+        If the node is reachable, the call waits until every other responding member has a copy of its records. The node
+        then destroys its keys. `force` skips the wait.
 
-        An unreachable node is *suspended*: it is removed but keeps its keys, which may be the only copies. With
-        `force`, the node is suspended only if `suspends_if_silent` is also set.
+        If the node is unreachable, it may have the only copy of some keys. So it is *suspended*: removed, but allowed
+        to keep its keys. `force` orders it to destroy them instead, unless `suspends_if_silent` is set.
 
-        A second call for a suspended node erases the node's keys, if every key has another copy or `force` is set. With
-        `keeps_keys`, the remaining members first copy their missing keys from the node. `report` gets a line for each
-        missing key or update.
+        If the node is already suspended, it is told to destroy its keys, provided that they all have other copies or
+        `force` is set. `report` gets a line for each key or update that the remaining members lack. `keeps_keys` makes
+        those members copy the missing keys first.
 
-        A second call only resends the removal if the node isn't suspended, or if `distrusts` is set. `distrusts` treats
-        the node as possibly compromised: the node's demand for approvals counts only if it uses the cluster's current
-        M-of-N setting.
+        If the node is already removed and not suspended, the removal is just sent again.
+
+        Set `distrusts` if an already removed node may be compromised. The removal is then just sent again, even to a
+        suspended node. If the node demands approvals, it gets them only under the cluster's current M-of-N setting.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -516,11 +517,12 @@ class Officer:
         return {member.node: await self._tell_removed(member, record) for member, record in removals.items()}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
-        """Checks whether an unresponsive HSM node, `removed`, is really down before it is removed from the cluster.
+        """Gives an unresponsive HSM node, `removed`, a last chance to respond before it is removed from the cluster.
 
-        Returns True if the node responds after all. Returns False if the other nodes (`survivors`) can't reach the node
-        either. Raises `OfficerFailed` if, after `patience_s`, a survivor reaches the node but this client doesn't. The
-        node is then still running, and removal would destroy its data.
+        Returns True if it responds, and False if the other nodes (`survivors`) can't reach it either.
+
+        Raises `OfficerFailed` if, after `patience_s`, a survivor reaches the node but this client doesn't. The node is
+        then still running, but this client can't check that its data has been copied to the survivors.
         """
         until = trio.current_time() + patience_s
         while True:
@@ -575,10 +577,10 @@ class Officer:
             raise OfficerFailed(f"the records of {reading.node} can't be read ({error}): nothing was removed") from None
 
     def _removal(self, member: HsmMember, *, suspends: bool = False) -> Fact:
-        """Signs and returns the record that removes a member from the cluster.
+        """Signs and returns the record that removes an HSM node from the cluster.
 
-        With `suspends`, the record lets the member keep its keys. The member's current record isn't required, so a
-        member can be removed even if only the administrator's local files list it.
+        The record tells the node to destroy its keys, unless `suspends` is set. This also works for a node that the
+        administrator knows only from local files, without a membership record from the cluster.
         """
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
@@ -605,10 +607,10 @@ class Officer:
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:
-        """Takes a removed HSM node off `unconfirmed`, the list of removed nodes that may still have their keys.
+        """Records that a removed HSM node has destroyed its keys, by dropping it from `unconfirmed`.
 
-        The node stays on the list while the outcome of an interrupted CA rotation is unknown. That rotation would
-        install an older member list, which could bring the node back into the cluster.
+        Does nothing if the node is still listed as a member, or while the outcome of an interrupted CA rotation is
+        unknown. That rotation would install an older member list, which could bring the node back into the cluster.
         """
         if self.tenant.proposed is None and all(member.node != node for member in self.members):
             self.unconfirmed.pop(node, None)

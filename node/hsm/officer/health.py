@@ -50,9 +50,9 @@ async def settled_statuses(officer: Officer) -> dict[NodeId, HsmStatus | str]:
 async def clock_skews(officer: Officer, statuses: Mapping[NodeId, HsmStatus | str], clock: Clock) -> dict[NodeId, int]:
     """Returns how many seconds each HSM node's clock is ahead of the local clock.
 
-    Nodes whose status has no time are omitted. The other nodes get a new, timed request, so that network delay isn't
-    mistaken for skew. If a node's time lies between the sending of the request and the arrival of the response, its
-    skew is 0.
+    Each node is asked for its time again, and the local clock is read before and after the request. Only the amount by
+    which the node's time lies outside that interval counts, so network delay isn't mistaken for skew. Nodes that don't
+    report a time are omitted.
     """
 
     async def measure(link: HsmLink) -> int:

@@ -4,7 +4,8 @@ Restoring a backup would undo all later revocations and deletions. So the restor
 revocations, and reports which deleted keys are back. The file needs no signature, because a forged entry could only
 take access away.
 
-`EFFECTS` must list every request that the officer can send, so a new command can't be left out by mistake.
+The table `EFFECTS` says which entry, if any, each of the administrator's requests adds to the journal. It must list
+every type of request, so that a new command can't be left out by mistake.
 """
 
 from collections.abc import Callable, Sequence
@@ -161,9 +162,12 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
     """Returns the entries of the HSM administrator's command journal whose effects may be missing from a backup.
 
-    Normally these are the entries written during or after the backup. But a backup is partial if an HSM node was
-    unreachable or out of sync at the time. For a partial backup, the result starts at the preceding complete backup. If
-    the journal doesn't list `backup_id`, the result has the entries dated `created_s` or later.
+    Normally these are the entries written during or after the backup.
+
+    If an HSM node was unreachable or out of sync during the backup, earlier commands may be missing too. The result
+    then goes back to the last backup without that problem, or else to the start of the journal.
+
+    If the journal doesn't list `backup_id`, the result has the entries dated `created_s` or later.
     """
     for place, entry in enumerate(entries):
         if entry.event in (Event.BACKUP, Event.PARTIAL_BACKUP) and entry.subject == backup_id.hex():

@@ -68,8 +68,8 @@ class MemberRecords:
     def lacks(self, record: Fact) -> bool:
         """Whether `record` is missing from this set of records. A newer version or a tombstone counts as present.
 
-        The records of an HSM node's own protocol version and certificate never count as missing. They are useless once
-        that node is removed, so they need no copy.
+        The result is always false for the records in which an HSM node publishes its own protocol version or
+        certificate. Those matter only while that node exists, so they don't have to be copied before it is removed.
         """
         if record.kind is FactKind.OBJECT and record.name.startswith((MEMBER_REPORT, MEMBER_CERTIFICATE)):
             return False  # These are of use only while their own member exists.

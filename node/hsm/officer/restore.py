@@ -242,7 +242,11 @@ async def _import_records(state: ReplicatedState, plan: RestorePlan, progress: C
 
 
 async def _renew_masking_keys(state: ReplicatedState, token: Token) -> None:
-    """Generates new masking (key-wrapping) keys for a restored cluster, if the CA was rotated after the backup."""
+    """Makes a restored cluster use the key-wrapping (masking) keys that belong to its current CA.
+
+    Each CA rotation also replaces the masking keys. If the backup is too old to have the current ones, new ones are
+    generated.
+    """
     if generation := state.chain.generation:
         for id_ in sorted(in_generation(generation, await token.masking_keys())):
             await token.make_masking_key(id_)

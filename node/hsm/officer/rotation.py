@@ -151,6 +151,10 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
     """Raises `OfficerFailed` if a new CA rotation could conflict with an earlier, interrupted attempt.
 
     If both took effect, the HSM nodes would end up with different CAs.
+
+    `asked` lists the nodes that were sent the earlier request, except the node that will run the new rotation. They
+    must all have been removed. They may also have passed the earlier rotation on, so if there are any, no member may be
+    `absent` from the new one.
     """
     if living := sorted(asked & {member.node for member in officer.members}):
         raise OfficerFailed(
@@ -165,10 +169,10 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
-    """Returns the CA rotation status of each responding HSM node that has updates awaiting the administrator's review.
+    """Finds the HSM nodes that have quarantined updates after a CA rotation, and returns each one's rotation status.
 
-    A node accepted these updates under the old CA, whose key may have been stolen. It took them out of effect (set them
-    aside) after the rotation.
+    A node quarantines (sets aside) updates that could have been made with a stolen key of the old CA, until the
+    administrator reviews them. Nodes that don't respond are omitted.
     """
     states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
     return {node: state for node, state in states.received.items() if state.set_aside}
@@ -186,11 +190,11 @@ async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCer
 
 
 async def remove_members(officer: Officer, plan: RotationPlan, *, progress: Callable[[str], None]) -> None:
-    """Removes the HSM nodes that `plan` excludes from the cluster. Call this before the CA rotation begins.
+    """Removes from the cluster the HSM nodes in `plan.removed`. Call this before the CA rotation begins.
 
-    The rotation would remove these nodes too, but relying on that has two risks. If the rotation were delayed, the
-    nodes would keep receiving new keys. And a node that is cut off from its peers wouldn't know the new CA, and would
-    reject a removal signed by that CA.
+    The rotation itself would also remove them, but doing it first has two benefits. The nodes stop receiving new keys
+    even if the rotation is delayed. And the removal is signed by the old CA, so even a node that never learns of the
+    new CA accepts it.
     """
     await officer.learn_members()
     _check_confirmed(officer, plan)
@@ -278,13 +282,14 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
     """Finds out whether an interrupted CA rotation took effect. If so, saves the new CA and makes `officer` use it.
 
-    Otherwise the proposed CA stays on file, because the rotation request may still be in transit.
+    If not, the new CA stays in the administrator's files as a proposal, because the request may still be in transit.
 
-    There may have been several attempts, each with a different proposed CA. Returns True if an earlier attempt took
-    effect instead of the latest attempt, and False in all other cases.
+    The result does not say whether the CA was rotated. Each retry of a rotation proposes a different CA, and the result
+    is True only if the cluster switched to the CA of an earlier try instead of the latest one.
 
-    Commands other than `hsm rotate` pass `is_rotating=False`. Unresponsive HSM nodes are then tolerated, and `officer`
-    keeps the old CA as long as any node taking part in the rotation still reports the old CA.
+    Commands other than `hsm rotate` pass `is_rotating=False`, which has two effects. It is no error if unresponsive HSM
+    nodes leave the outcome unknown. And `officer` keeps the old CA while any participant in the rotation reports that
+    CA.
     """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
@@ -312,11 +317,11 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
 
 
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
-    """Raises `OfficerFailed` if an interrupted CA rotation has reached only members that were then removed.
+    """Raises `OfficerFailed` if an interrupted CA rotation has split the cluster in two.
 
-    `rotated` lists the members that have the new CA. The check fails if any member reports that all of `rotated` were
-    removed. The cluster has then split into a group with the new CA and a group with the old CA. The removals may be
-    genuine, or forged with the old CA's key, so only the administrator can decide which group to trust.
+    `rotated` lists the HSM nodes that have the new CA. The cluster is split if any node reports that all of those have
+    been removed. The administrator may really have removed them, or an attacker with the old CA's key may have forged
+    the removals. Only the administrator can tell which side to trust.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:
@@ -330,13 +335,13 @@ async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: C
 
 
 async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
-    """Regains control of a cluster in which all surviving HSM nodes missed the last CA rotation.
+    """Returns the administrator's credentials under an old CA, and the names of the HSM nodes that still use an old CA.
 
-    The survivors still trust the old CA. Returns the administrator's credentials under that CA, and the survivors'
-    names.
+    This is for recovery when all nodes that took part in the last CA rotation are lost. The surviving nodes missed the
+    rotation, and so reject the administrator's current credentials.
 
-    The caller must then start a new CA rotation. The survivors can't complete the missed rotation, because that needs a
-    peer that already has the newer CA and can check their updates.
+    The caller must then start a new rotation. The survivors can't complete the one that they missed, because they would
+    have to compare their records with a node that took part in it.
     """
     tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
     if current := [node for node, state in states.items() if state.ca == tenant.ca]:
@@ -397,10 +402,10 @@ async def continue_rotation(
 
 
 async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:
-    """Tells the HSM node `node` to keep or destroy the keys that it stopped serving (set aside) after a CA rotation.
+    """Tells the HSM node `node` to keep or destroy the keys that it has quarantined after a CA rotation.
 
-    A node that missed a rotation stops serving the keys that its peers lack, because an attacker with the old CA's key
-    could have created them.
+    If a node misses a rotation, it goes on trusting the old CA, whose key may have been stolen. So once it learns of
+    the rotation, it quarantines (sets aside) the keys that its peers lack: an attacker could have created them.
     """
     member = next((member for member in officer.members if member.node == node), None)
     if member is None:

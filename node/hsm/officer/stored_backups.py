@@ -2,9 +2,9 @@
 
 Records are merged by the same rules as in replication, so it doesn't matter which node wrote its backup last.
 
-A backup's date can be wrong, so dates alone never decide which records are restored. For example, the backup with the
-latest date may use an older recovery key than another backup. The restore then stops, and the administrator must choose
-which nodes' backups to use.
+A backup's date can be wrong, so it is checked against the backup's contents. For example, the backup with the latest
+date may be encrypted to a key that another backup shows to have been replaced. The restore then stops, and the
+administrator must choose which nodes' backups to use.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -95,13 +95,15 @@ def merge_backups(
 ) -> tuple[OpenBackup, list[str]]:
     """Merges the newest backups of the HSM nodes. Returns the merged backup and the names of the backups used.
 
-    Backups of removed nodes are normally skipped. They are included if the administrator has named the nodes to restore
-    from (`are_chosen`). If the cluster was restored before, backups from before that restore are always skipped,
-    because they could delete a recovered key again.
+    Three kinds of backup are skipped:
 
-    Raises `BackupInvalid` if a key or revocation exists only in a skipped backup. Unless `are_chosen` is true, this
-    check ignores the backup of a node that was told to destroy its keys on removal: the administrator has already given
-    up that node's data.
+    - Those of removed nodes, unless the administrator has named the nodes to restore from (`are_chosen`).
+    - Those from before an earlier restore. They could hold the deletion of a key which that restore brought back.
+    - Those encrypted to a different recovery key than the newest backup.
+
+    Raises `BackupInvalid` if a skipped backup may have the only copy of a key or update. The exception is a node that
+    was told to destroy its keys on removal: the administrator has given up its data, so its backup is checked only if
+    `are_chosen` is true.
     """
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]
@@ -130,11 +132,10 @@ def merge_backups(
 
 
 def _check_redundant(backup: FoundBackup, opened: OpenBackup | None, merged: MemberRecords) -> None:
-    """Checks that a restore loses nothing by skipping `backup`, whose decrypted content is `opened`.
+    """Raises `BackupInvalid` if leaving `backup` out of a restore could lose a key or an update.
 
-    Raises `BackupInvalid` if `backup` has a key or update that is missing from `merged`, the records to be restored.
-    Also raises if `opened` is None, which means that `backup` is encrypted to an earlier recovery key and can't be
-    checked.
+    `opened`, the decrypted backup, is compared with `merged`, the records that will be restored. If the backup is
+    encrypted to an earlier key and couldn't be decrypted, `opened` is None and the check always fails.
     """
     give_up = "To restore without it, name only the other members with --member"
     if opened is None:

@@ -1,7 +1,7 @@
-"""Checks whether a member that was removed while unreachable (suspended) has keys that the cluster lacks.
+"""Checks whether a removed HSM node has keys that the rest of the cluster lacks.
 
-Such a member erases its keys only if every key has a copy elsewhere, or if the administrator forces the erasure
-(design.md, rule H4).
+A node that is unreachable when it is removed keeps its keys, and is called *suspended*. It erases them only once every
+key has a copy elsewhere, or if the administrator forces the erasure (design.md, rule H4).
 """
 
 from collections.abc import Callable, Sequence
@@ -77,11 +77,10 @@ def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]
 
 
 def _subject(record: Fact) -> Fact:
-    """Relabels a revocation's record with the kind and name of the key or user that it affects, for use in a report.
+    """Makes a revocation's record look like an update of the key or user that it affects, so that a report can name it.
 
-    Any other record is returned unchanged. The report lists the updates that one HSM node has and another lacks.
-    Revocations are stored in separate records, so a node can lack one although its record of the key or user is up to
-    date.
+    A revocation is stored apart from the record of that key or user, under a hashed name that means nothing to a
+    reader. Any other record is returned unchanged.
     """
     if not is_restriction(record):
         return record

@@ -31,9 +31,9 @@ from keycluster.node.hsm_protocol.facts import (
 
 @dataclass(frozen=True, slots=True)
 class AdoptionSource:
-    """Information from the peer that has told this HSM node of a CA rotation.
+    """The data with which an HSM node decides which of its records to keep when it switches to a new CA.
 
-    It has the peer's records, and says whether this node missed the rotation.
+    It comes from the peer that told the node of the CA rotation.
     """
 
     was_missed: bool
@@ -56,13 +56,15 @@ def adoption(
     `records` holds the administrator's records, such as the member list, signed by the new CA. These replace the
     records that the old CA signed.
 
-    Some local records are taken out of use (*set aside*) until the administrator reviews them, because they may come
-    from an attacker with the old CA's key. These are membership changes missing from the new member list, and records
-    signed by unlisted members. If this member missed the rotation, they also include every record missing from
-    `source`, the peer that reported the rotation.
+    An attacker may have had the old CA's key. So these local records are quarantined (*set aside*) until the
+    administrator reviews them:
 
-    A record that is set aside may have overwritten a version that restricted access. To keep that restriction, the
-    update also stores the peer's version of the record. Raises `RecordRefused`.
+    - Membership changes that the new member list doesn't reflect.
+    - Records signed by nodes that aren't on that list.
+    - If this member missed the rotation, all records that `source`, the peer that reported the rotation, lacks.
+
+    The same update stores the peer's versions of the quarantined records. Otherwise, quarantining the latest version of
+    a revocation, for example, would leave no version at all and give the access back. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -133,10 +135,10 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether a record must be taken out of use after a CA rotation, as an attacker with the old CA may be its source.
+    """Whether a record must be quarantined after a CA rotation, because it may have been made with a stolen CA key.
 
-    A record is suspect if two conditions hold: this HSM node missed the rotation, and the peer `source` has no
-    identical record. `source` is the peer that reported the rotation.
+    That is the case if this HSM node missed the rotation, and the peer that later told it of the rotation (`source`)
+    doesn't have the same record.
     """
     # Rule H3: the record's age doesn't count. If records from before the rotation's time were kept:
     #   1. The officer, whose clock is two hours fast, rotates while C is cut off.
@@ -149,15 +151,18 @@ def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
 
 
 def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
-    """Whether `records`, the membership list signed by a rotation's new CA, covers every HSM node known in `store`."""
+    """Whether every HSM node in the local database, `store`, also appears in `records` with the same public key.
+
+    `records` is the member list that the new CA has signed in a CA rotation.
+    """
     return _identity_keys(store.of(FactKind.MEMBER)).items() <= _identity_keys(records).items()
 
 
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
-    """Checks the peer that has reported a CA rotation. Raises `RecordRefused` if the peer is no longer a member.
+    """Raises `RecordRefused` unless the peer that reports a CA rotation is still a cluster member under the new CA.
 
-    An HSM node that missed a rotation stops using each of its replicated records that the reporting peer lacks. So if a
-    removed node could report the rotation, it could choose which records stay in effect.
+    An HSM node that missed the rotation compares its records with that peer's, and stops using those that the peer
+    lacks. A removed node could abuse this to disable any record, by pretending not to have it.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)

@@ -128,9 +128,10 @@ def requested_key(request: bytes) -> bytes:
 
 
 def name_suffix(operations: Sequence[str] | None, *, extractable_pairs: bool) -> str:
-    """Returns the suffix for a KMIP client certificate's common name, which marks the client's special permissions.
+    """Returns the suffix that encodes a KMIP client's permissions in its certificate's common name.
 
-    It shows whether the client may create extractable key pairs, and whether it is limited to certain operations.
+    `+extractable` means that the client may download the private keys of its new key pairs. `+limited` means that it
+    may use only certain operations. The suffix may have both, or be empty.
     """
     return (EXTRACTABLE if extractable_pairs else "") + ("" if operations is None else LIMITED)
 

@@ -47,8 +47,8 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
     A revocation is acknowledged to the client once two AZs have stored it. So the result is true if `unheard` spans two
     AZs: those nodes could have acknowledged a revocation among themselves.
 
-    The result is also true if this node and its reachable peers are too few to acknowledge a revocation. The
-    administrator may have presumed them lost, and removed them from the cluster. The nodes in `unheard` would then be
+    The result is also true if this node and the peers that it reaches are all in one AZ, and some node is unreachable.
+    The administrator may believe that this AZ is lost, and have removed its nodes. The nodes in `unheard` would then be
     the whole cluster, and could acknowledge revocations even from a single AZ.
     """
     heard = [node for node in azs if node not in unheard]
@@ -58,9 +58,9 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
     """Returns the reason why the cluster's CA can't be rotated without the HSM nodes in `absent_azs`, or "" if it can.
 
-    A node that misses the rotation later discards any update that none of the participating nodes had. Clients are told
-    that an update succeeded once two AZs have stored it. So if the absent nodes span two AZs, a successful update could
-    be lost. All absent nodes must therefore be in the same AZ.
+    All absent nodes must be in the same AZ. A write is acknowledged once two AZs have stored it, so absent nodes in two
+    AZs could hold its only copies. That write would then be undone, because a node that missed a rotation stops using
+    the updates that the participants lack.
     """
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""

@@ -110,8 +110,11 @@ class HsmLog:
                 await batch.judged.wait()
 
     async def read(self, name: str, offset: int) -> tuple[str, bytes, str, int]:
-        """Returns a page of the log: file name, content, and the next file name and offset. Empty content marks the
-        end."""
+        """Reads a chunk of the audit log, from `offset` in the file `name`. An empty name selects the oldest file.
+
+        Returns the name of the file that was read, the chunk, and the `name` and `offset` for the next call. An empty
+        chunk marks the end of the log.
+        """
         return await self._disk.run(partial(self._read, name, offset))
 
     # Writing.

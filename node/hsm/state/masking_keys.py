@@ -80,10 +80,11 @@ class MaskingKeys:
     async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
         """Sends this member's masking (key-wrapping) keys to its peers, and returns the peers that still lack any.
 
-        If keys in `wanted` don't exist yet, exactly one member may generate them. That member is chosen from
-        `generators` by a fixed rule, so all members must pass the same list. If this member is chosen, it generates the
-        keys before sending. Raises `HsmRefusal` if this member lacks a wanted key and may not generate it, for example
-        because a peer already has the key.
+        If keys in `wanted` don't exist anywhere yet, one member must generate them first. A fixed rule picks that
+        member from `generators`, so all members must pass the same list.
+
+        Raises `HsmRefusal` if this member lacks a wanted key and may not generate it, for example because a peer
+        already has the key.
         """
         async with self._spreading:
             states = await self._others.ask(ReadMaskingState(), MaskingState, timeout_s=TRANSFER_S_MAX)
@@ -109,9 +110,11 @@ class MaskingKeys:
     ) -> str:
         """Returns the reason why this member may not generate the `missing` masking (key-wrapping) keys, or "".
 
-        Only one member may ever generate them, so three conditions must hold. No member has any of the keys yet. All
-        candidates (`generators`) have responded. And this member is the candidate that holds the most masking keys, or
-        the first by name in a tie.
+        All members need identical keys, so only one may generate them. This member may do so if all of these hold:
+
+        - No responding member has any of the missing keys. `held` lists the keys of each one.
+        - All members that are eligible to generate them (`generators`) have responded.
+        - Of those, this member has the most masking keys. A tie goes to the first name in sort order.
         """
         source = next((node for node, ids in held.items() if ids & missing), None)
         if source is None:

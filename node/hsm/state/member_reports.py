@@ -42,8 +42,9 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
     """Signs, but doesn't store, a record that revokes a permission, such as access to a shared key.
 
-    Normally returns a list with that one record. Returns an empty list if any HSM node may be too old to understand
-    such records. An old node couldn't cancel the revocation, and so could never grant the permission again.
+    Returns a list with that one record, or an empty list if any HSM node may run a release that predates revocation
+    records. If that node later granted the permission again, it wouldn't cancel the record, and the newer nodes would
+    go on denying access.
     """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:

@@ -67,10 +67,10 @@ def owner_of(content: ObjectFact) -> Account:
 
 
 def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
-    """Merges two conflicting records of the PKCS #11 labels and id under which a user sees another user's shared key.
+    """Merges two versions of a shared key's PKCS #11 labels and id, keeping only the values on which they agree.
 
-    Values that are equal in both versions are kept. If the key's label or id differs, the key's unique name (`key`) is
-    used instead. If the label of the public key or of a certificate differs, that label is dropped.
+    If the key's label or id differs, it is replaced by `key`, the key's unique internal name. If the label of the key's
+    public half or of one of its certificates differs, that label is dropped.
     """
     labelled = {(each.name, each.label) for each in other.certificates}
     return SharedNames(
@@ -209,14 +209,14 @@ class ApplicationObjects:
             self._index(record)
 
     def _without_lost_names(self, record: Fact) -> Fact:
-        """Resolves a conflict between a received and a stored record of the labels and id that a shared key shows.
+        """Merges a received record of a shared key with the stored one, so that no dropped label or id comes back.
 
-        If a shared key's PKCS #11 label or id clashes with another object of the receiving user, the key must lose that
-        value permanently. During a partition, one HSM node may record the loss of the label, and another node the loss
-        of the id. Keeping either record alone would bring a lost value back.
+        A user sees a key that was shared with them under a PKCS #11 label and id. If either clashes with another of
+        that user's objects, it is dropped permanently. During a partition, one HSM node may drop the label while
+        another drops the id. Keeping either node's record would undo the other's change.
 
-        So on a conflict, this returns a new version with only the values common to both records. Otherwise `record` is
-        returned unchanged.
+        So if `record` has a value that the stored record has dropped, this returns a new version without that value.
+        Otherwise `record` is returned unchanged.
         """
         known = self._store.get(record.kind, record.name)
         if record.kind is not FactKind.KEY_SHARE or known is None:

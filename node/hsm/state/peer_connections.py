@@ -149,7 +149,7 @@ class PeerConnections:
         """Whether this HSM node may lack a key that was successfully created elsewhere. Call this before listing keys.
 
         The result is true if this node's token failed to import a key. It is also true if nodes in two AZs are
-        unreachable, because those nodes could hold both copies of a new key.
+        unreachable: a key's creation succeeds once two AZs have it, so those nodes could hold its only copies.
 
         If any node is unreachable, the reachable nodes are polled first, since they may have copies of its new keys.
         """
@@ -264,9 +264,9 @@ class PeerConnections:
         return responses
 
     async def read_suspended(self, member: HsmMember) -> list[Fact]:
-        """Fetches all records of a member that was removed but has kept its keys. Raises `HsmRefusal`.
+        """Fetches all replicated records from an HSM node that was removed from the cluster without being erased.
 
-        The caller must verify the records' signatures.
+        The caller must verify the records' signatures. Raises `HsmRefusal`.
         """
         chain = self._sharing.chain
         try:
@@ -367,9 +367,9 @@ class PeerConnections:
     async def _adopt(self, member: HsmMember, link: HsmLink, response: Facts) -> None:
         """Switches this HSM node to the cluster's new CA, after a peer's response has shown that the CA was rotated.
 
-        If this node missed the rotation, it may have accepted commands from an attacker with the old CA's key. So the
-        local records that the peer lacks are taken out of effect and kept for the administrator's review, and the node
-        stops serving until it has caught up. Raises `LinkLost` or `HsmRefusal`.
+        If this node missed the rotation, it went on trusting the old CA, whose key may have been stolen. So any record
+        that this node has and the peer lacks is quarantined for the administrator's review. The node also stops serving
+        until it has caught up. Raises `LinkLost` or `HsmRefusal`.
         """
         sharing, records, source = self._sharing, [*response.rotations, *response.members], None
         try:

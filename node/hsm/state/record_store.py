@@ -64,7 +64,10 @@ class _Table(IntEnum):
 
 
 class LocalKeyState(Struct, frozen=True, array_like=True):
-    """This HSM node's unreplicated data on a key version: its AES-GCM encryption quota, and the AZs with a copy."""
+    """An HSM node's local bookkeeping for one version of a key's material. It isn't replicated.
+
+    It tracks how many more AES-GCM encryptions this node may perform with the material, and which AZs have a copy.
+    """
 
     left: int
     """Remaining encryption budget on this node, excluding reserved blocks."""
@@ -182,11 +185,11 @@ class RecordStore:
     # Writes.
 
     def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
-        """Returns the database update `change`, extended to drop records that no longer need a manual review.
+        """Extends the database transaction `change` to delete the quarantined records that it makes obsolete.
 
-        After a CA rotation, records that may come from an attacker with the old CA's key are moved to a separate table
-        ("set aside") for review. A record there needs no review once `change` stores the same record, a newer version
-        of it, or its deletion.
+        After a CA rotation, records that may come from an attacker with the old CA's key are quarantined (set aside)
+        for manual review. There is nothing left to review once `change` stores the same record, a newer version of it,
+        or its deletion.
         """
         if not (change.set_aside or (change.records and self.set_aside)):
             return change

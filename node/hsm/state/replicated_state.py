@@ -57,7 +57,10 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
-    """This HSM node's cluster, name and AZ, and the tenant's first CA, from which the node verifies all later CAs."""
+    """Identifies this HSM node: its cluster, name and AZ.
+
+    It also holds the node's root of trust: the cluster's original CA, from which all later CAs are verified.
+    """
 
     cluster_id: str
     node: NodeId
@@ -193,12 +196,12 @@ class ReplicatedState:
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether this HSM node can be sure that the rotation which replaces CA number `since` is still in progress.
+        """Whether this HSM node is still in the middle of the rotation away from CA number `since` (0 is the first CA).
 
-        A rotation replaces the cluster's CA first, and then its key-wrapping (masking) keys. It finishes only when
-        every participating node has switched to the new masking keys. So the result is true if this node took part in
-        all rotations after CA number `since`, and hasn't switched yet. The node may then still rely on the old CA and
-        masking keys.
+        A rotation has two steps: the participating nodes switch to a new CA, and then to new key-wrapping (masking)
+        keys. The result is true if this node is a participant in that rotation and any later ones, and hasn't taken the
+        second step. The rotation can't finish without this node, so the node may still rely on the old CA and masking
+        keys.
         """
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
@@ -215,10 +218,11 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """Whether this HSM node's masking keys, which wrap new keys for replication, are recent enough to create keys.
+        """Whether this HSM node may create keys, which it must not do while its key-wrapping keys are out of date.
 
-        The result is true if the node uses the masking keys from the latest rotation, or knows that the rotation is
-        still in progress. After a rotation, the old masking keys are treated as stolen and must not wrap new keys.
+        New keys are replicated under the key-wrapping (masking) keys. A CA rotation replaces those, and once it has
+        finished, the old ones are treated as stolen. So the result is true only if the node uses the newest masking
+        keys, or knows that the rotation is still in progress.
         """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
@@ -230,10 +234,10 @@ class ReplicatedState:
     async def adopt(
         self, records: Sequence[Fact], *, source: AdoptionSource | None = None, sender: NodeId | None = None
     ) -> None:
-        """Switches this node to the tenant's new CA, from the newest CA rotation among `records`.
+        """Switches this HSM node to the newest CA that `records` announce. Does nothing if it already knows that CA.
 
-        `records` must include all membership records that the new CA has signed. `sender` is the member that sent them.
-        Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
+        Besides the records of the CA rotations, `records` must include all membership records that the new CA has
+        signed. `sender` is the peer that sent them. Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
         """
         me = self.me
         if self.chain.extended(records, cluster_id=me.cluster_id) is self.chain:
@@ -263,9 +267,10 @@ class ReplicatedState:
         self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)
 
     async def use_masking_generation(self, generation: int) -> Fact:
-        """Switches to the masking keys from rotation number `generation` for wrapping new keys. It never switches back.
+        """Makes this HSM node wrap new keys under the key-wrapping (masking) keys from CA rotation number `generation`.
 
-        Returns the record of the masking keys now in use, for the caller to replicate.
+        Does nothing if the node already uses those or later ones. Returns the record that says which generation is in
+        use, for the caller to send to the other nodes.
         """
         record = self.sign(FactKind.MASKING_GENERATION, RECORD_NAME, version=generation)
         known = self.store.get(record.kind, record.name)
@@ -281,9 +286,11 @@ class ReplicatedState:
 
         Membership records are processed first, because they hold the public keys that verify the other records.
 
-        `sender` identifies the sending HSM node and that node's CA. Raises `HsmRefusal` if the sender missed a CA
-        rotation and is therefore untrusted. If the records remove the local node from the cluster, the local node
-        destroys its keys, and a failure to do so raises `TokenError`.
+        `sender` has the name of the sending HSM node and the id of the CA that it uses. Raises `HsmRefusal` if that CA
+        has been replaced and is no longer trusted.
+
+        If the records remove this node from the cluster, it destroys its keys, unless the removal lets it keep them (a
+        suspension). Raises `TokenError` if destroying them fails.
         """
         async with self.adoption_lock.merging():
             if sender is not None and not self.trusts(*sender):
@@ -324,8 +331,9 @@ class ReplicatedState:
     ) -> Fact:
         """Writes a new version of a replicated record, signed by this member. Raises `RecordRefused` or `TokenError`.
 
-        The version number rises by `leap`, so the record wins over concurrent updates with a smaller increment.
-        `along_with` has signed records that revoke or restore permissions, to be stored in the same transaction.
+        `leap` is added to the record's version number. If nodes update a record concurrently, the highest version wins,
+        so a larger `leap` gives the update priority. `along_with` has further signed records, such as revocations, to
+        store together with this one.
         """
         known = self.store.get(kind, name)
         record = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
@@ -344,8 +352,8 @@ class ReplicatedState:
     async def release(self, records: Iterable[Fact]) -> None:
         """Makes the new KMIP objects among `records` visible to clients. Call this once another HSM node has a copy.
 
-        While the objects were hidden, peers in this node's AZ skipped them during replication. The records therefore
-        get new sequence numbers, so that those peers fetch them at the next poll.
+        Peers poll for records by sequence number, and those in this node's AZ aren't sent hidden objects. Their cursors
+        may have moved past these records, so the records are written again with new sequence numbers.
         """
         withheld = [record for record in records if self.store.is_withheld(record)]
         if not withheld:
@@ -435,9 +443,9 @@ class ReplicatedState:
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
         """Generates a key in the token, unless one with the name `key` exists or was deleted. Raises `TokenError`.
 
-        With `is_additional`, an existing key gets a further version of its material. A version is named after the HSM
-        node that generated it and the key-wrapping (masking) keys in use. So the call does nothing if this node has
-        already generated a version under the current masking keys.
+        With `is_additional`, an existing key gets another version of its material. Each HSM node can generate only one
+        version of a key until the cluster's key-wrapping (masking) keys are next rotated. If this node already has, the
+        call does nothing.
         """
         async with self._changing_keys:
             name = key_record_name(key, self.me.node, self._token.masking_generation)
@@ -454,9 +462,10 @@ class ReplicatedState:
     async def change_keys(
         self, materials: Iterable[bytes], change: Callable[[bytes, LocalKeyState], LocalKeyState]
     ) -> None:
-        """Applies `change` to this node's unreplicated state for each key material, such as its remaining encryptions.
+        """Updates this node's local bookkeeping for keys, such as the number of encryptions that each has left.
 
-        The result is written to disk before it takes effect in memory. Materials that have been deleted are skipped.
+        For each id in `materials`, `change(id, old_state)` returns the new state. Deleted keys are skipped. The new
+        states are written to disk before they take effect in memory.
         """
         async with self._writing:
             known = self.store.keys
@@ -472,9 +481,10 @@ class ReplicatedState:
         return () if state is None else state.azs
 
     async def note_copies(self, records: Iterable[Fact], az: str) -> None:
-        """Notes that a member in `az` has stored `records` on its disk. Only the records that hold keys are tracked.
+        """Notes that the AZ `az` now has a copy on disk of each key in `records`. Other kinds of record are ignored.
 
-        Every member tracks which AZs have each key, so that this information survives the loss of the key's creator.
+        Every HSM node tracks which AZs have each key, so this information survives the loss of the node that created
+        the key.
         """
         materials = [material_name(record) for record in records if record.kind is FactKind.KEY]
         await self.change_keys(materials, lambda _, old: replace(old, azs=tuple(sorted({*old.azs, az}))))

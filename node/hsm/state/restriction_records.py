@@ -7,9 +7,10 @@ key unextractable or unsharing it, could be lost if it were only a field of that
   3. The partition ends, and C's version, without the restriction, wins at all nodes.
 So the restriction also gets a record of its own, which overrides the field.
 
-The version number of a restriction record shows its state: odd means in force, and even means lifted. Each member has
-its own record for each permission. To lift the restriction with version n, a member writes version n + 1. A later
-restriction has a higher version still, so a member can lift only restrictions that it has seen.
+Each node that restricts a permission writes a separate restriction record. An odd version number means that the
+restriction is in force. Any node can lift it by writing the next, even version. For example, version 2 lifts version 1.
+If the first node has meanwhile repeated the restriction as version 3, that version wins. So a node can lift only
+restrictions that it has seen.
 """
 
 import hashlib
@@ -82,10 +83,9 @@ class Permission(NamedTuple):
 
 
 def restricted_name(record: Fact, kind: FactKind) -> bytes:
-    """Returns the name of the record that a revocation applies to, such as the record that shares a key with a user.
+    """If `record` is a revocation or cancels one, returns the name of its target, such as a user or a KMIP object.
 
-    `record` can be a revocation or the cancellation of a revocation. Returns b"" for any other record, and if the
-    target record isn't of this `kind`.
+    Returns b"" for any other record, and if the target isn't a record of this `kind`.
     """
     restriction = content_of(record, RestrictionFact) if is_restriction(record) else None
     return restriction.name if restriction is not None and restriction.kind is kind else b""

@@ -45,9 +45,10 @@ class RotationAttempts:
 
     @asynccontextmanager
     async def admitting(self) -> AsyncIterator[None]:
-        """Runs a block that stores a new member's record, or raises `HsmRefusal` if a CA rotation may be in progress.
+        """Guards a `with` block that adds a node to the cluster against concurrent CA rotations.
 
-        The block holds the lock that rotations take, so a rotation that begins later sees the new member.
+        Raises `HsmRefusal`, before or after the block, if a rotation may be in progress. This node can't begin a
+        rotation during the block, so its next rotation sees the new member.
         """
         async with self._lock:
             await self._settle()
@@ -90,9 +91,9 @@ class RotationAttempts:
         return []
 
     async def note_removal(self) -> None:
-        """After a member's removal, tries to close the unfinished CA rotations that removed members had begun.
+        """Tries to cancel unfinished CA rotations, if the HSM nodes that began them have all been removed.
 
-        An unfinished rotation must be closed before a new member can join. Closing it now saves time at the next join.
+        Call this after removing a node. It only saves time: the next node's join would otherwise have to do the same.
         """
         state, coordinators = self._state, self.coordinators()
         if (
@@ -105,7 +106,10 @@ class RotationAttempts:
                     await self._settle()
 
     async def _settle(self) -> None:
-        """Marks all open attempts to rotate the CA as ended, or raises `HsmRefusal` if one can still take effect."""
+        """Ensures that no unfinished CA rotation can still take effect, and records each one as closed.
+
+        Raises `HsmRefusal` if that can't be ensured, for example because the peer that began one is still a member.
+        """
         state = self._state
         await self.close_own()
         if not self._open():

@@ -1,8 +1,8 @@
-"""Manages the updates that an HSM node has taken out of effect (set aside) after a rotation of the cluster's CA.
+"""Manages the updates that an HSM node has quarantined (set aside) after a rotation of the cluster's CA.
 
 A node sets an update aside if it accepted the update under the old CA, and its peers don't have it. An attacker with
-the old CA's key may have made that update. But it may also be genuine, and acknowledged to a client after being copied
-to a node that is no longer a member.
+the old CA's key may have made that update. But it may also be a genuine, acknowledged write, whose only other copy was
+on a node that has since been removed.
 
 Keys that were set aside are therefore neither served nor destroyed until the administrator decides. Other updates are
 undone, and listed so that the administrator can repeat them.
@@ -46,10 +46,11 @@ _UPDATES: Final = {
 
 
 def undecided_updates(state: ReplicatedState) -> list[str]:
-    """Describes the updates that a CA rotation took out of effect on this HSM node, for the administrator to review.
+    """Returns a report of this HSM node's quarantined updates for the administrator, one line for each.
 
-    Each update gets one line. Undone membership changes come first, then the keys that the administrator must keep or
-    destroy, and then all other undone updates.
+    When the cluster's CA is replaced, a node quarantines the updates that an attacker with the old CA's key could have
+    made. The report lists membership changes first, then new keys, then everything else. The administrator must decide
+    whether to keep the keys. The other updates have been rolled back, and their lines begin with "undone:".
     """
 
     def lookup(kind: FactKind, name: bytes) -> Fact | None:
@@ -67,7 +68,11 @@ def undecided_updates(state: ReplicatedState) -> list[str]:
 
 
 def undone_removals(state: ReplicatedState) -> Iterator[NodeId]:
-    """Yields the members that were removed under the previous CA, but reinstated by the CA rotation's member list."""
+    """Yields the HSM nodes whose removal from the cluster was undone by the last CA rotation.
+
+    A rotation installs a member list signed by the new CA. If the list was drawn up without knowledge of a removal, it
+    brings the removed node back.
+    """
     for record in _undone_member_records(state):
         keys = {OFFICER: public_key_of(state.chain.rotations[-1].retired_ca)}
         if content_of(record, MemberFact).is_removed and _is_signed(record, state, keys.get):
@@ -89,10 +94,11 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 
 
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
-    """Carries out the administrator's decision to keep or destroy the suspect keys left over from a CA rotation.
+    """Keeps or destroys, as the administrator has decided, the keys that this HSM node quarantined after a CA rotation.
 
-    This HSM node accepted these keys under the old CA, and stopped serving them because its peers lack them. Suspect
-    updates other than keys are discarded in either case.
+    The keys were quarantined because an attacker with the old CA's key could have created them. Other quarantined
+    updates are discarded in either case. The exception is the join of a node that the rotation left out of the cluster,
+    which stays listed because that node may still be serving.
 
     Call this only once the node has caught up with its peers. Raises `HsmRefusal` if a key can't be stored at the
     moment, or `TokenError`.
@@ -109,10 +115,10 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
 
 
 def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
-    """Returns those of `records` that hold a key or its attributes, and are missing from the store that `lookup` reads.
+    """Selects from `records` everything needed to recover the keys that a database lacks. `lookup` reads that database.
 
-    A KMIP key can have separate records that restrict it, for example by making it unextractable. These are returned
-    too, so that the key isn't recovered without its restrictions.
+    The result has the keys' material and attributes. It also has any records that restrict one of the KMIP keys, for
+    example by making it unextractable, so that no key comes back without its restrictions.
     """
     keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}
@@ -120,7 +126,7 @@ def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
 
 
 def _signed_again(record: Fact, state: ReplicatedState) -> Fact:
-    """Returns the record, signed again by this member if its signature no longer verifies.
+    """Returns `record` with a signature that the cluster accepts: the original if it verifies, or else this node's.
 
     A signature stops verifying if the original signer is no longer listed as a member, or if a different node now has
     the signer's name.
@@ -140,10 +146,9 @@ def _is_signed(record: Fact, state: ReplicatedState, key_of: Callable[[str], byt
 
 
 def is_new_key(record: Fact, lookup: Lookup) -> bool:
-    """Whether `record` is needed to recover a key, and is missing from the record store that `lookup` reads.
+    """Whether `record` holds a key or a key's attributes, and `lookup` finds no version of that record.
 
-    Two kinds of record are needed: those with key material, and those with an object's attributes. Clients can't see a
-    crypto user's key without its attributes.
+    Attributes count because clients can't see a crypto user's key without them, so recovering the key needs both.
     """
     is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
     return is_key and lookup(record.kind, record.name) is None

@@ -1,9 +1,11 @@
-"""Reads a user's record, and applies the separately recorded deletions and password resets that override it.
+"""Reads an HSM user's record, taking into account deletions and password resets, which are also stored separately.
 
 If two versions of a user's record conflict, the later timestamp wins. An HSM node with a fast clock could therefore
-undo a deletion or a password reset. To prevent that, each deletion or reset also writes a separate *restriction*
-record, which overrides every version of the user's record (design.md, rule H1). A new reset cancels the restriction
-records of the earlier resets known to the node.
+undo a deletion or a password reset. To prevent that, each deletion or reset also writes a separate *restriction* record
+(design.md, rule H1).
+
+While a deletion's record is in force, the user counts as deleted. A reset cancels the records of the earlier resets
+that its node knows of. So if the records of two resets are in force, they were concurrent, and the user is locked.
 """
 
 from typing import Final, TypeVar
@@ -43,9 +45,10 @@ def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None
 
 
 def account_permission(name: str, user: UserFact) -> Permission:
-    """Returns the identifier under which a deletion of this HSM user is recorded.
+    """Returns the `Permission` that stands for this HSM user's account. Deleting the user revokes it.
 
-    A deletion is stored as the revocation of a `Permission`, so that no concurrent update of the user can undo it.
+    The revocation is stored apart from the user's record, so a concurrent update of that record can't undo the
+    deletion.
     """
     if isinstance(user, CryptoUserFact):
         return Permission(FactKind.CRYPTO_USER, name.encode(), user.generation)
@@ -53,9 +56,10 @@ def account_permission(name: str, user: UserFact) -> Permission:
 
 
 def password_permission(name: str, user: UserFact) -> Permission:
-    """Returns the identifier under which the officer's resets of this HSM user's password are recorded.
+    """Returns the `Permission` that stands for this HSM user's old passwords. Each password reset revokes it.
 
-    A reset is stored as the revocation of a `Permission`, so that no concurrent update can bring an old password back.
+    The revocations are stored apart from the user's record. If two HSM nodes reset the password concurrently, both
+    revocations survive. That reveals the conflict, which could otherwise bring a replaced password back.
     """
     account = account_permission(name, user)
     return Permission(account.kind, account.name, f"password{account.detail}")

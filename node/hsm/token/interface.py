@@ -5,15 +5,15 @@ and for machines without a module. All tokens of a cluster are of the same kind.
 
 A token holds these kinds of key:
 
-- The *masking key* wraps tenant keys for other members. It exists only in the cluster's tokens and never encrypts data.
-  It leaves a token only wrapped under a member's transport key or the recovery key. Each rotation adds a generation of
-  it (`masking.py`).
-- A *transport key* pair receives the masking key, once. It is then destroyed, whether or not the import succeeded.
-- *Tenant keys* are AES-256 keys. Each is generated as a temporary object, wrapped and destroyed. Every member,
-  including the one that generated it, then imports it as a key that can't be wrapped or read.
+- *Tenant keys* are the AES-256 keys of KMS custom key stores. Each is generated as a temporary object, wrapped and
+  destroyed. Every member, including the one that generated it, then imports it as a key that can't be wrapped or read.
+- The *masking key* wraps tenant keys for replication. It exists only in the cluster's tokens and never encrypts data.
+  It leaves a token only wrapped, for another member or for a backup. Each CA rotation adds a new one (`masking.py`).
+- A *transport key* pair is for receiving the masking key, which the sender wraps under the public half. The pair is
+  destroyed after one import, even a failed one.
 - *Application keys* are the keys of crypto users. They are replicated like tenant keys, but under additional
   masking keys.
-- An *import key* pair receives existing keys, which their owners have wrapped.
+- An *import key* pair is for receiving users' existing keys, which their owners wrap under the public half.
 
 Key names are 16 bytes long. The token only protects the keys; the caller checks the user's permissions.
 """
@@ -202,9 +202,9 @@ class Token(Protocol):
         destroyed, even on failure. Raises `KeyNotAccepted` if unwrapping fails, or if the token has a different key
         with the same id.
 
-        Each CA rotation creates a new CA and new masking keys, with the next generation number. `generation_max` is the
-        generation of the sender's CA, and keys of a later generation also raise `KeyNotAccepted`. Otherwise a
-        compromised sender could plant known keys for a future rotation, and so keep access after that rotation.
+        Each CA rotation creates a new generation of masking keys. `generation_max` is the number of rotations that the
+        caller knows of, and a key of a later generation raises `KeyNotAccepted` too. Otherwise a compromised sender
+        could plant the keys for a future rotation, and so keep access after that rotation.
         """
         ...
 
@@ -294,8 +294,8 @@ class Token(Protocol):
 
         A failed operation's result is a `KeyMissing`, `CiphertextRefused`, `MechanismRefused` or `TokenFailed`.
 
-        This method can be slow, as can `make_application_key`. Neither method blocks the event loop, or delays the
-        AES-GCM operations of the method `use`.
+        These operations can be slow, as can generating a crypto user's key. Neither blocks the event loop, or delays
+        encryption and decryption for KMS custom key stores (`Token.use`).
         """
         ...
 

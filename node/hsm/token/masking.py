@@ -2,9 +2,9 @@
 
 They are serialised for another token or for a backup (docs/internals/formats.md, "Masking keys").
 
-Each rotation adds a new set of masking keys, called a *generation*. A token wraps new keys under one generation.
-Existing keys can't be extracted from the token to be rewrapped, so their wrapped copies stay under earlier generations.
-The token keeps those generations in order to unwrap such copies.
+Each CA rotation adds a new set of masking keys, called a *generation*. New keys are wrapped under the current
+generation. Existing keys can't be rewrapped, because they can't be extracted from the token. So the token also keeps
+all earlier generations, to unwrap the copies that were made under them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,11 +19,10 @@ MAGIC: Final = b"KCHSMK\x00\x02"
 
 
 class Purpose(StrEnum):
-    """The category of keys that a key-wrapping (masking) key wraps for replication between HSM tokens.
+    """A category of keys. Each category has its own wrapping (masking) key for replication between HSM nodes.
 
-    `KEY_STORES` covers the keys of KMS custom key stores, `HMAC` the HMAC keys of crypto users, and `APPLICATIONS`
-    their other keys. A PKCS #11 token divides `APPLICATIONS` further, among several masking keys for different key
-    types.
+    `KEY_STORES` covers the keys of KMS custom key stores. `HMAC` covers crypto users' HMAC keys, and `APPLICATIONS`
+    their other keys. In a PKCS #11 token, `APPLICATIONS` has three masking keys: one each for RSA, EC and AES keys.
     """
 
     KEY_STORES = "stores"
@@ -57,10 +56,10 @@ PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
 
 
 def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
-    """Returns the ids of the new masking (key-wrapping) keys for rotation number `generation`.
+    """Returns the ids of the key-wrapping (masking) keys that replace those in `held` at CA rotation `generation`.
 
-    An id is a pair: a rotation number, and the category of keys to wrap (the purpose). The result has one id for each
-    purpose among the existing ids in `held`.
+    An id consists of a rotation number and a purpose, such as wrapping HMAC keys. The result has the same purposes as
+    `held`, each with the new number.
     """
     return {MaskingKeyId(generation, id_.purpose) for id_ in held}
 

@@ -1,8 +1,10 @@
-"""Wraps a cluster's masking keys, which wrap all its other keys, under the RSA recovery key of a backup.
+"""Encrypts an HSM cluster's key-wrapping (masking) keys for a backup, and decrypts them for a restore.
 
-Software and PKCS #11 tokens both use the format in which PKCS #11 tokens send masking keys to each other: one RSA-OAEP
-block for each key, serialised by `masking.py`. The hash is SHA-1, the only one that SoftHSM supports. That is safe,
-because OAEP doesn't rely on collision resistance.
+Each masking key is encrypted with RSA-OAEP under the cluster's backup key, called the *recovery key*. `masking.py`
+serialises the results. PKCS #11 tokens use the same format to send masking keys to each other, and software tokens use
+it only for backups.
+
+The hash is SHA-1, the only one that SoftHSM supports. That is safe, because OAEP doesn't rely on collision resistance.
 """
 
 from collections.abc import Mapping

@@ -7,8 +7,8 @@ the process is trusted: root on the machine can read the keys.
     keys/<name>               a custom key store's AES key (a tenant key)
     application-keys/<name>   a crypto user's key
 
-A key file contains its own name, so one file can't be substituted for another. Tenant keys are wrapped with AES key
-wrap (RFC 3394). The masking keys are packed and then wrapped with HPKE.
+A key file contains its own name, so one file can't be substituted for another. For transfer to another token, a tenant
+key is wrapped with AES key wrap (RFC 3394), and the masking keys are encrypted together with HPKE.
 """
 
 import hmac

@@ -8,7 +8,8 @@ by an HMAC that shows that this node stored the key. The proof is:
     EC    the public key, as a compressed point
     RSA   the SHA-256 digest of the public key, which the private key's attributes contain
 
-A private key is verified by signing a random digest, so a planted key with a copied ID fails.
+To verify a private key, the token signs a random digest with it, and the signature is checked against the public key
+that the proof identifies. So an attacker gains nothing by copying a valid CKA_ID to a key of their own.
 """
 
 import hashlib

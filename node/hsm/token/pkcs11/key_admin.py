@@ -80,7 +80,7 @@ class _MaskingKey(NamedTuple):
 
 
 class KeyAdmin:
-    """Handles the key administration calls of `messages.py`, one method for each.
+    """Generates, imports and deletes keys in a PKCS #11 token, with one method per type of request (`messages.py`).
 
     Methods raise `TokenError`, or `Pkcs11Error` if the token fails.
     """

@@ -227,11 +227,12 @@ class MakeTransportKey(Call, frozen=True):
 
 
 class WrapMaskingKey(Call, frozen=True):
-    """Exports the token's masking (key-wrapping) keys under the RSA public key of another HSM node or of a backup.
+    """A request to export the token's key-wrapping (masking) keys, for another HSM node or for a backup.
 
-    The response has one RSA ciphertext for each masking key. The call is slow: the worker process must switch to the
-    security officer's login and back. That invalidates the worker's cache, so the label of every key must be read
-    again.
+    The response has each masking key encrypted under the RSA public key with this `modulus`.
+
+    The call is slow. Only the PKCS #11 security officer can mark the RSA key as trusted, so the worker process must
+    switch logins. That invalidates its object handles, and it must then read the label of every key again.
     """
 
     seconds: ClassVar[float] = 300.0

@@ -6,9 +6,11 @@ key-wrapping key, or as a custom key store's key. So the CKA_ID of each of the n
     proof (28 bytes)   a nonce and the GCM tag of an empty message under the key; no other key can be found to match
     mark (16 bytes)    an HMAC of the key's name and the proof, under a secret that only the node has
 
-Objects without both are ignored. This also excludes partial keys left by a process that was killed during an import:
-SoftHSM stores the object first and its value afterwards. The proof doubles as a known-answer test that distinguishes a
-modified ciphertext from a broken token, for which SoftHSM returns the same error.
+An object is ignored unless both parts verify. This also excludes a key whose import was interrupted, which may have no
+value: SoftHSM stores the object first and its value afterwards.
+
+The proof also helps to diagnose a failed decryption, because SoftHSM returns the same error for a modified ciphertext
+and for a broken token. If the proof still verifies, the ciphertext is at fault.
 """
 
 import hmac
@@ -177,11 +179,12 @@ class OpenToken:
         return sorted(found, reverse=True)
 
     def marked(self, label: str) -> Iterator[FoundKey]:
-        """Yields the objects with this label whose CKA_ID has a valid HMAC, which only this node can compute.
+        """Yields the token's objects with this label that appear to have been stored by this node.
 
-        An attacker could copy a valid CKA_ID to another object. So the caller must still test each key against the key
-        check value in its CKA_ID. Cached objects come first, and the token is rescanned only if the caller keeps
-        iterating.
+        Their CKA_ID ends in an HMAC that only this node can compute. But an attacker could copy a whole CKA_ID to
+        another object, so the caller must still test each key against the key check value in its CKA_ID.
+
+        Cached objects come first. The token is rescanned only if the caller iterates past them.
         """
         cached = list(self._found.get(label, []))
         yield from (key for key in cached if self._is_marked(label.encode(), key))
@@ -237,7 +240,10 @@ class OpenToken:
         raise KeyMissing(f"the token has no key {name.hex()}")
 
     def tenant_keys(self) -> set[bytes]:
-        """Returns the names of custom key stores' AES keys in the token, if this node verifiably stored them."""
+        """Returns the names of the AES keys that the token holds for KMS custom key stores.
+
+        Keys that are incomplete, or that somebody other than this node has put into the token, are left out.
+        """
         self.look()
         names = {name: found for label, found in self._found.items() if (name := _name(label))}
         return {name for name, found in names.items() if any(self._verified(key, name) for key in found)}
@@ -319,10 +325,12 @@ def application_label(key_type: KeyType, name: bytes) -> str:
 
 
 def make_token(module: Module, call: MakeToken) -> None:
-    """Initialises the PKCS #11 module's first free token. Does nothing if the token that `call` describes exists.
+    """Initialises the PKCS #11 module's first free token with the label and security officer's PIN in `call`.
 
-    The user PIN isn't set here. The key administration process sets it on opening the token, so a crash between the two
-    steps is harmless.
+    If a token with that label exists, this only checks the PIN by logging in.
+
+    The user PIN is set later, when a worker that has the security officer's PIN opens the token and finds no user PIN.
+    So a crash right after initialisation is harmless.
     """
     for slot in module.slots():
         if module.token_info(slot).label == call.label:

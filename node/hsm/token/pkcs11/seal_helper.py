@@ -1,6 +1,7 @@
 """A helper process that encrypts or decrypts one secret with a key in a PKCS #11 token.
 
-A node runs it if a token protects its secrets at rest, which is called a `pkcs11` seal (node/seals/programs.py).
+A node runs it if the node's secrets on disk are encrypted with a token's key. That configuration is called a `pkcs11`
+seal (node/seals/programs.py).
 
 The ciphertext is nonce 12 ‖ AES-GCM ciphertext ‖ tag 16. Only this process reads the PIN.
 """

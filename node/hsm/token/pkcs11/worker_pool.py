@@ -156,7 +156,8 @@ class WorkerPool:
     async def _supervise_worker(self, nursery: trio.Nursery, task_status: trio.TaskStatus[None] | None = None) -> None:
         """Keeps one worker running, and restarts it with exponential backoff.
 
-        With a `task_status`, raises if the first worker can't open the token.
+        At startup, pass `task_status` to be told when the worker has opened the token. Until then, a failure is raised
+        after at most `OPENING_TRIES` attempts. A worker whose PIN was rejected is never restarted.
         """
         backoff = Backoff(first_s=RESTART_FIRST_S, longest_s=RESTART_LONGEST_S)
         tries = OPENING_TRIES
