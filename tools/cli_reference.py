@@ -29,8 +29,8 @@ _PAGE: Final = """\
 
 This page lists every `keycluster` command. `keycluster help COMMAND` prints the same information, and
 `keycluster --version` prints the release and the Git commit that it was built from.
-Commands marked "Linux only" run a node or need its code; all others also
-work on macOS and Windows.
+Commands marked "Linux only" run a node or need its code; all others are also written for
+[macOS and Windows](files.md#macos-and-windows).
 
 | group | commands |
 | --- | --- |

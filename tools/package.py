@@ -66,7 +66,8 @@ def build(root: Path, *, wheels: Path, to: Path, revision: str) -> Path:
     _describe(root, version=version, architecture=architecture)
     to.mkdir(parents=True, exist_ok=True)
     package = to / f"keycluster_{version}_{architecture}.deb"
-    _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--build", root, package)
+    # By default, a machine with one CPU would compress differently, and get another checksum.
+    _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--threads-max=1", "--build", root, package)
     return package
 
 

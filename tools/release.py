@@ -1,7 +1,7 @@
 """Builds the files of a release from the checkout's commit, for `make release`.
 
 Two builds of one commit give identical files if they use the same versions of the system's `TOOLCHAIN` and of Helm.
-So the build takes nothing else from the machine: the sources come from `git archive`, the Python tools from lock files,
+To keep the rest of the machine out, the sources come from `git archive`, the Python tools from lock files,
 all dates from the commit, and only variables for reaching a package index from the environment.
 
 It runs with the system's Python before anything is installed, and so imports only the standard library.
@@ -78,9 +78,12 @@ def build(directory: Path, *, helm: str, revision: str) -> Path:
         print(title, file=sys.stderr, flush=True)
         _run(*command, cwd=source, environment=environment)
 
+    directory.chmod(0o700)  # Clears an inherited setgid bit, which the package's directories would get too.
     source.mkdir()
-    _run("git", "-c", "core.autocrlf=false", "-c", "tar.umask=022", "archive", "-o", directory / "source.tar", commit)
+    settings = ("-c", "core.autocrlf=false", "-c", f"core.attributesFile={os.devnull}", "-c", "tar.umask=022")
+    _run("git", *settings, "archive", "--output", directory / "source.tar", commit)
     step(f"exporting commit {commit}", "tar", "--extract", "--no-same-owner", "--file", directory / "source.tar")
+    (source / "keycluster/COMMIT").write_text(f"{commit}\n")  # A fork's file may lack the placeholder.
     step("creating a virtual environment", sys.executable, "-m", "venv", tools.parent)
     pip = (python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", "--require-hashes")
     step("installing the pinned tools", *pip, "-r", "deploy/release.lock", "-r", "deploy/extras.lock")

@@ -36,6 +36,8 @@ def commit_of(package: Path) -> str | None:
 
 def stamped_commit(package: Path = PACKAGE) -> str | None:
     """Returns the commit that the build recorded in a `keycluster` directory, if it recorded one. Blocking."""
+    if (package.parent / ".git").exists():  # A fork that imported a source archive still has that archive's stamp.
+        return None
     try:
         stamp = (package / STAMP_NAME).read_text(errors="replace").strip()
     except OSError:

@@ -84,7 +84,9 @@ def test_the_sbom_lists_exactly_the_package_s_libraries(release: Path, tmp_path:
 
 
 def test_a_later_build_in_another_environment_is_identical(release: Path, tmp_path: Path) -> None:
-    other = "umask 077; mkdir scratch; touch node/untracked.py; export TZ=Asia/Tokyo CFLAGS=-O0 TMPDIR=$PWD/scratch"
+    other = """
+        umask 077; mkdir -m 2700 scratch; touch node/untracked.py; export TZ=Asia/Tokyo CFLAGS=-O0 TMPDIR=$PWD/scratch
+        git config core.autocrlf true"""
     done = make_release(tmp_path, before=other)
     assert done.returncode == 0, done.stderr
     assert checksums(tmp_path / "dist/release") == checksums(release)

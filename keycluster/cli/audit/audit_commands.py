@@ -13,6 +13,7 @@ from keycluster.cli.common.arguments import end_of, moment_of, positive
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.trail_files import MISTAKEN, add_places_or_region, reads_files, report_unreadable, word
+from keycluster.cluster.wire.arn import resource_of
 
 if TYPE_CHECKING:
     from keycluster.cli.audit.searches import Outcome
@@ -230,10 +231,6 @@ def _print_table(
     output.table([names[at] for at in shown], [[row[at] for at in shown] for row in rows], value=value)
 
 
-def _without_arn(caller: str) -> str:
-    return caller.split(":", 5)[-1] if caller.startswith("arn:") else caller
-
-
 def _row(described: "TrailEvent") -> list[str]:
     from keycluster.node.audit_tools.reading.events import decode_event
 
@@ -250,7 +247,7 @@ def _row(described: "TrailEvent") -> list[str]:
         event.source_address,
         event.error_code,
         described.alias or "",
-        " > ".join(map(_without_arn, described.session_origin)),
+        " > ".join(map(resource_of, described.session_origin)),
     ]
     return [_short(cell) or "-" for cell in cells]
 
@@ -264,7 +261,7 @@ def _print_callers(totals: "Sequence[CallerTotal]", output: Output) -> None:
             _time(total.first_time),
             _time(total.last_time),
             ", ".join(f"{name} {count:,}" for name, count in total.operations.most_common()),
-            _short(", ".join(map(_without_arn, sorted(total.started_by)))) or "-",
+            _short(", ".join(map(resource_of, sorted(total.started_by)))) or "-",
         ]
         for total in totals
     ]

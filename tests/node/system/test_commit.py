@@ -29,11 +29,12 @@ def test_a_checkout_reports_changes_of_its_sources(package, changed, suffix):
     assert abbreviate(commit + suffix) == commit[:8] + suffix
 
 
-def test_an_export_keeps_its_commit_in_another_repository(package, tmp_path):
+def test_an_export_has_its_commit_until_another_repository_tracks_it(package, tmp_path):
     commit = commit_all(package.parent)
     subprocess.run("git archive --prefix export/ HEAD | tar -xC ..", shell=True, cwd=package.parent, check=True)
-    assert commit_all(tmp_path / "export") != commit
     assert commit_of(tmp_path / "export/keycluster") == commit
+    fork = commit_all(tmp_path / "export")
+    assert commit_of(tmp_path / "export/keycluster") == fork != commit
 
 
 def test_the_commit_of_a_surrounding_repository_is_not_reported(package, tmp_path):
