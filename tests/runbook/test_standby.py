@@ -41,7 +41,7 @@ def follow(sites, heading, number=0, *, on=None, main=MAIN, standby=STANDBY, sta
             case _:
                 pytest.fail(line)
         print(f"$ {line}  [{time.monotonic() - began:.1f} s]\n{output}")
-        shown += output
+        shown += f"{output}\n"
     if status == 0:
         check_shown_output(PAGES["sites"], BLOCKS[heading][number], shown)
     return shown

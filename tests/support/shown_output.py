@@ -11,7 +11,7 @@ CLUSTER_ID = r"cluster-[a-z2-7]{11}"
 PASSWORD = r"\b[a-z2-7]{32}\b"
 ACCESS_KEY_ID = r"\bA[KS]IA[A-Z2-7]{16}\b"
 TIME = r"\d{4}-\d\d-\d\d[ T]\d\d:[\d:]+"
-VARYING = rf"{ACCESS_KEY_ID}|{CLUSTER_ID}|{PASSWORD}|{TIME}|(?:\d+ )?\b[0-9a-f][0-9a-f:-]{{11,}}"
+VARYING = rf"{ACCESS_KEY_ID}|{CLUSTER_ID}|{PASSWORD}|{TIME}|(?:\d+ )?\b[0-9a-f][0-9a-f:-]{{10,}}[0-9a-f]"
 
 
 def check_shown_output(page: str, block: str, printed: str) -> None:
