@@ -106,8 +106,9 @@ async def calls_after_alias_move(
 ) -> RecentCalls:
     """Finds the old key's recent uses that would be denied, or might, once `alias` names the new key.
 
-    Every use is checked against the new key, because a Decrypt follows its ciphertext there without naming the alias.
-    Reads of old data are also checked against the old key, since a policy may depend on its aliases.
+    Every use is checked against the new key, even one that didn't name the alias. For example, Decrypt takes its key
+    from the ciphertext, and future ciphertexts will come from the new key. Reads of old data are also checked against
+    the old key, because a policy may allow them only on a key that has the alias.
     """
     try:
         policies = {arn: (await client.get_key_policy(key_id=arn)).policy or "" for arn in (old_arn, new_arn)}

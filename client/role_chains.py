@@ -25,7 +25,11 @@ class Entry(NamedTuple):
     principal: str
     type: str
     is_limited: bool = False
-    """As in `AccessDecision`. It makes two entries of `*`, so that an organisation's path can't hide a public one."""
+    """For the principal `*`: whether conditions admit only particular organisations, users or roles.
+
+    A limited `*` and an unlimited one are separate principals. Otherwise a report could show only the access of an
+    organisation, although every account has access too.
+    """
 
     @property
     def role_name(self) -> str:

@@ -204,7 +204,7 @@ class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
     balancer's."""
     proxies: tuple[str, ...] = ()
     """Up to 256 IP addresses or networks (`10.0.0.0/28`) of load balancers. Their connections must begin with a PROXY
-    protocol v2 header, whose client address the node trusts. Other connections must not have one."""
+    protocol header, whose client address the node trusts. Other connections must not have one."""
     drain_seconds: int = 0
     """Time for which a stopping node keeps serving while `/ready` reports 503, up to 60. Set it above the time that
     your load balancer takes to notice."""
