@@ -102,12 +102,13 @@ class HsmClient:
     def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:
         """Creates a client, without connecting yet.
 
-        `timeout_s` limits each call, including its login, its wait for a free connection and its retries at other
-        members. To leave time for those retries, allow at least five times as long as the slowest operation takes.
+        `timeout_s` limits each call, including its login, its wait for a free connection and its retries at other HSM
+        nodes. To leave time for those retries, allow at least five times as long as the slowest operation takes.
         `objects`, `use_all` and `random_bytes` apply the timeout to each page or batch.
 
-        A call that creates an object may wait up to 180 s longer for a slow HSM, but starts no new pass over the
-        members after the timeout. With a timeout of 0, every call makes a single pass over the members.
+        A call tries the nodes in turn, and starts no new round of attempts after the timeout. If it creates an object,
+        it may take up to 180 s longer to finish the current round, because HSMs can be slow to generate keys. With a
+        timeout of 0, every call makes exactly one round.
         """
         self.credentials = credentials
         self._timeout_s = timeout_s

@@ -1,12 +1,13 @@
-"""The requests that an HSM node accepts over the link, and its responses (docs/internals/formats.md, "HSM link").
+"""The requests that an HSM node accepts, and its responses (docs/internals/formats.md, "HSM link").
 
-KMS nodes, the officer's command line and the cluster's other members all connect the same way: over TLS 1.3, on which
-both sides present a certificate from the tenant's CA. Frames are those of the native API after login: arrays of
-`Request` and `Reply`, in any order. `Request.request_id` is the id of the KMS request that caused the operation, and is
-written to the HSM node's log.
+The callers are KMS nodes, other HSM nodes, and the command line of the cluster's administrator (the officer). All
+connect over TLS 1.3, and both sides present a certificate from the HSM cluster's CA. The first request must be `LogIn`,
+unless the certificate identifies the officer or an HSM node.
 
-The first request on a connection is `LogIn`, unless the certificate already identifies the officer or a member. An
-operation's name is its request's class name. All messages are arrays, and new fields may only be appended.
+As in Keycluster's native KMS API, a frame is an array of `Request` or `Reply`, and replies may come in any order.
+`Request.request_id` is the id of the KMS request that caused the operation, and is written to the HSM node's log.
+
+An operation's name is its request's class name. Messages are encoded as arrays, so new fields may only be appended.
 """
 
 from enum import StrEnum
@@ -174,9 +175,9 @@ class ChangePassword(HsmRequest, frozen=True, gc=False):
 class Spread(HsmMessage, frozen=True, gc=False):
     """The response to an update of an HSM cluster. It lists the members that haven't acknowledged the update.
 
-    If a user's revocation or deletion isn't durable yet (normally, on disk in two AZs), the user gets the error
-    `TOO_FEW_COPIES` instead. The cluster's administrator (the officer) gets this response even then, because the
-    officer's client can forward the update to the listed members.
+    If a crypto user revokes or deletes something, this response also means that the update is durable (normally, on
+    disk in two AZs). Otherwise the user gets the error `TOO_FEW_COPIES`. The cluster's administrator gets this response
+    in both cases, because the administrator's client can itself forward the update to the members in `missing`.
     """
 
     missing: tuple[NodeId, ...] = ()

@@ -332,11 +332,12 @@ class UseKey(HsmRequest, frozen=True, gc=False):
 class EnableApplications(HsmRequest, frozen=True, gc=False):
     """Lets crypto users keep their own keys (application keys) in the HSM cluster.
 
-    Replicating such keys needs additional key-wrapping (masking) keys, which the receiving member sends to every member
-    that lacks them. If they don't exist yet, only one member may generate them: the one that already holds the most
-    masking keys, with ties broken by name.
+    Users' keys are replicated under dedicated key-wrapping keys, called masking keys. The HSM node that gets this
+    request sends those masking keys to every node that lacks them. The response (`Spread`) lists the nodes that haven't
+    acknowledged them.
 
-    The response (`Spread`) lists the members that haven't acknowledged the update.
+    If the masking keys don't exist yet, only one node may generate them. It is the node with the most masking keys of
+    other kinds, with ties broken by node name.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER

@@ -138,25 +138,26 @@ class Destination:
             await self.record(NoteFork(newest))
 
     async def note_abandoned_writes(self, archive: ArchiveRecord) -> None:
-        """Sets a status warning if the archive has writes that were left behind when the region recovered its quorum.
+        """Sets a status warning if the archive has writes that the region lost in a recovery from a lost quorum.
 
-        A recovery from a lost quorum continues with the surviving nodes' log. The excluded nodes may have archived
-        later writes: before the recovery, unnoticed because the object store was unreachable, or after being started
-        again.
+        Such a recovery continues from the surviving nodes' Raft log, but the other nodes may have uploaded later
+        entries to the archive.
         """
         region = load_region(self._consensus.view)
         if region is None or (left := region.abandoned) is None or not self.is_leader:
             return
+        # The recovery can have missed these segments because the object store was unreachable. Or the excluded nodes
+        # were started again, and uploaded them afterwards.
         if later := await self.timeline(replace(archive, timeline=left.parent)).segments(beyond=left.index):
             await self.record(NoteFork(left.parent, max(segment.last for segment in later)))
 
     async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
-        """Whether an unexpected Raft log segment in the archive was uploaded by a clone of this region.
+        """Whether a Raft log segment in the archive was uploaded by a clone of this region, instead of by the region.
 
-        `segment` is unexpected because it comes after the last upload that the region has recorded (`chain`). But a
-        node uploads first and records afterwards. So the segment counts as the region's own if it directly follows that
-        upload, and nothing in this node's Raft log contradicts it.
+        `chain` is the region's record of its uploads, and doesn't include `segment`. That alone doesn't prove that a
+        clone exists, because a node uploads a segment first and records the upload afterwards.
         """
+        # The region's own segment would directly follow the last recorded upload, and agree with this node's Raft log.
         if (segment.after, segment.first) != (chain.end_id, chain.end + 1):
             return True
         if segment.last > self._consensus.view.applied_index:

@@ -41,7 +41,7 @@ class ArchiveEnd:
 
     @property
     def name(self) -> str:
-        """The name of the archive directory `timeline`, without its parent directories."""
+        """The last component of the path `timeline`, which is a directory in the region's continuous backup."""
         return self.timeline.rpartition("/")[2]
 
 

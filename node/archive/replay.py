@@ -164,12 +164,12 @@ class Replay:
         self._state.refresh()
 
     def keyring_for(self, state: StateReader) -> Keyring:
-        """Returns the domain keys under which the key material in `state` is encrypted.
+        """Returns the domain keys (the region's key-wrapping keys) that decrypt the key material in `state`.
 
-        The archived snapshot supplies the domain keys that existed when it was taken. Newer ones are stored in `state`
-        itself, and are decrypted with the same key as the backup (the recovery key).
+        The result includes domain keys that were generated after the snapshot from which the restore started.
         """
         region, record, held = self._origin.region, load_recovery_key(state), dict(self._keyring.export())
+        # The snapshot supplied the domain keys of its time. Newer ones are in `state`, encrypted to the recovery key.
         if record is not None:
             held |= open_generations(record, self._key, region=region, entropy=self._environment.entropy)
         return Keyring(region, held, max(held))

@@ -216,8 +216,8 @@ class SegmentWriter:
     async def _is_settled(self) -> bool:
         """Waits until all serving nodes have applied the Raft log as far as this node has.
 
-        Uploads to the archive are recorded in the Raft log, so after the wait no serving node has an older view of the
-        archive than this node had. Returns False after a timeout, or if this node isn't allowed to serve requests.
+        They then know of every archive upload that this node knew of, because uploads are recorded in the log. Returns
+        False after a timeout, or if this node isn't allowed to serve requests.
         """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)

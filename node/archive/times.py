@@ -21,9 +21,9 @@ JITTER_NS: Final = 2 * SECOND
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """A point at which the archived Raft log passes the time that a restore asks for.
+    """A position in the archived Raft log that matches the target time of a point-in-time restore.
 
-    `index` and `time` describe the end of the last snapshot or log segment before that time.
+    `index` and `time` mark the end of the last snapshot or log segment that isn't later than the target.
     """
 
     index: LogIndex

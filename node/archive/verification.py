@@ -47,15 +47,9 @@ async def verify_timeline(
     disk: Disk,
     progress: Progress,
 ) -> TimelineReport:
-    """Reads and verifies the listed snapshots and log segments, and reports which points can be restored.
+    """Verifies archived `snapshots` and Raft log `segments`, and reports any damage and the restorable log ranges.
 
     `path` is a scratch file for one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
-
-    These aren't reported as problems:
-
-    - A gap in the log just before archiving restarted from a new snapshot. It restarts after a long outage, or when the
-      backups' encryption key is replaced.
-    - An incomplete snapshot to which no segment refers. It is left over from an interrupted upload.
     """
     report, heads = TimelineReport(), []
     complete = [listed for listed in snapshots if listed.is_complete]
@@ -74,11 +68,14 @@ async def verify_timeline(
     later = (names.segment_name(one) for one in intact if one.last > newest.snapshot.index)
     report.encryption_keys = await timeline.encryption_keys([*map(names.part_name, newest.parts), *later])
     for snapshot, head in heads:
+        # A gap isn't damage if archiving restarted from this snapshot, as it does after a long outage, or when the
+        # backups' encryption key is replaced.
         if report.ranges and snapshot.follows > report.ranges[-1].last:
             report.problems.append(f"the entries after index {report.ranges[-1].last} can't be restored")
         if not report.ranges or head.index > report.ranges[-1].last:
             report.ranges.append(_range_from(head, intact, times, report))
     oldest = complete[0].snapshot.index  # Anything older is being pruned.
+    # An incomplete snapshot is damage only if a segment refers to it. Others are left over from interrupted uploads.
     lost = [one for one in named - {listed.snapshot for listed in complete} if one.index >= oldest]
     report.problems += [f"{name}: it is incomplete or missing" for name in sorted(map(names.snapshot_directory, lost))]
     known = {one.id for one in segments} | {one.id for one in named} | {one.snapshot.id for one in snapshots}

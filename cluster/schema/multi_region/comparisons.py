@@ -24,10 +24,10 @@ class ComparisonRecord(Record, frozen=True):
 
 
 class NoteComparison(Body, frozen=True, tag=227):
-    """An internal Raft command: the leader has checked this region's multi-Region keys against those in `peer_region`.
+    """An internal Raft command that records that this region has compared its multi-Region keys with `peer_region`'s.
 
-    The check shows that no rotation was missed, and is valid only during the Raft term `term`. If contact with the
-    other region is lost, the leader invalidates the check by sending this command with a `term` of 0.
+    The comparison shows that this region has missed no key rotation there. It is valid only during the Raft term
+    `term`. If the regions lose contact, the leader invalidates it by sending this command with a `term` of 0.
     """
 
     since: ClassVar[int] = features.FAILBACK.since

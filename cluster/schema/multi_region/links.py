@@ -121,11 +121,11 @@ class LinkRecord(Record, frozen=True):
     def yields_to(self, incarnation: int, *, now: int, version: int) -> bool:
         """Whether to accept a new instance of the linked region, such as a restored one, in place of the known one.
 
-        An instance is identified by its `incarnation`: the time at which its operator accepted or confirmed the link.
-        The later time wins, and an instance that is recorded as replaced can't return.
+        `incarnation` identifies the new instance: it is the time at which that instance's operator accepted or
+        confirmed the link. The instance with the later time wins, unless it is recorded as already replaced.
 
-        As an exception, an earlier time wins if the known one lies in the future. Otherwise, if a link was confirmed
-        with clocks a year fast, a restored copy of that region would be refused for a year.
+        If the known instance's time lies in the future, an earlier time wins too. Otherwise, confirming a link with
+        clocks a year fast would lock out any restored copy of that region for a year.
         """
         if self.peer is None or incarnation in (self.peer.incarnation, *self.replaced_incarnations):
             return False

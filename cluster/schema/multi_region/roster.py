@@ -1,8 +1,10 @@
 """The *roster* of a multi-Region key: the list of the regions that were added to the key or removed from it.
 
-Each copy of the key has a roster, from region version 4 on (docs/internals/decisions/multi-region-keys.md). It is a
-state-based CRDT: its entries are never deleted, and two entries for a region merge by taking maxima. So promoting a
-replica or restoring a backup can't undo an addition or removal that any of the key's regions remembers.
+Each region keeps its own copy of the roster, and the copies merge as a state-based CRDT. Entries are never deleted, and
+a merge keeps each region's latest addition and latest removal. So promoting a replica or restoring a backup can't undo
+an addition or removal that any of the key's regions remembers.
+
+Rosters need region version (cluster-wide feature level) 4 or later. See docs/internals/decisions/multi-region-keys.md.
 """
 
 from enum import IntEnum

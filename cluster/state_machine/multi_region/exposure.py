@@ -28,9 +28,10 @@ def with_disputes(key: KeyRecord, regions: Iterable[str]) -> KeyRecord:
 
 
 def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
-    """Returns the primary key with a note of the regions that were already removed when `material` was generated.
+    """Returns the primary key with a record of the regions that were removed from it before `material` was generated.
 
-    `exposed_to` uses the note to tell that those regions can't have received the material.
+    A removed region keeps the key material that it already had. The record lets `exposed_to` tell that `material` is
+    newer than the removal.
     """
     drops = _drops(key)
     if not drops:

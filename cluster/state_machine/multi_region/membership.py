@@ -58,9 +58,9 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
 def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
     """Returns the sort key that decides which configuration of a multi-Region key wins if regions disagree.
 
-    A configuration names the primary region, the current material and the rotation schedule. Normally the higher `rank`
-    wins. But a configuration whose primary was removed from the key loses whatever its rank, so that a removed region
-    can't take over by promoting itself. It still loses after that region is added again.
+    A configuration names the primary region, the current material and the rotation schedule. Normally the newer one
+    (the higher `rank`) wins. But a region that was removed from the key must not take over by promoting its own copy to
+    primary. So a configuration with such a primary loses, even if the region is later added back.
     """
     # M6. With the rank alone: A drops B, B promotes itself, and C, which has missed the drop, follows B. C reports that
     # higher rank, and A steps down for the region that it has dropped. Without `is_alone` and `tenure`, the same
@@ -97,11 +97,10 @@ def with_senders_entry(
 
 
 def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
-    """Whether to believe a region that says it was added to a multi-Region key, although this region never heard so.
+    """Whether to believe a region's claim that it was added to a multi-Region key, if there is no local record of it.
 
-    That can be true for two reasons. The primary may have added the region, and been lost before telling this one. Or
-    this region may have been restored from a backup that predates the addition. The claim is rejected if the claimant
-    may have been removed, or if the region that added it has left the key.
+    Such a claim can be true: the primary may have failed before announcing the new replica, or this region may have
+    been restored from an older backup. The result is false if the claimant may since have been removed from the key.
     """
     roster, link = roster_of(key), load_link(state, claim.region)
     # M7. If no claim counted: A replicates to C, and is lost before B hears of it. B is promoted, and rotates without
@@ -114,10 +113,10 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
 
 
 def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
-    """Whether `region` wrote `report` after learning of its latest addition to the multi-Region key.
+    """Whether `region`, when it sent `report`, knew that it had been added (or added back) to the multi-Region key.
 
-    The list of regions in an earlier report can't be trusted. For example, `region` was removed from the key, carried
-    on alone by removing all other regions from its own list, and has now been added again.
+    If not, the report's list of the key's regions must not be merged. For example, while `region` was removed from the
+    key, it may have carried on alone and marked all other regions as removed.
     """
     if report.roster is None:
         return True
@@ -152,10 +151,10 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
 
 
 def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
-    """Yields the entries that this region accepts from `sender`'s list of a multi-Region key's regions.
+    """Yields the trustworthy entries of `reported`, the list of a multi-Region key's regions that `sender` has sent.
 
-    If a region was, or may have been, removed from the key, an entry that adds it back is accepted only from the region
-    that made the addition. So a second-hand claim can't undo a removal. Entries about the local region are exempt.
+    The filter keeps hearsay from undoing a removal. Suppose that a third region, B, was or may have been removed from
+    the key. An entry that adds B back is then accepted only if `sender` itself made that addition.
     """
     shared, roster = shared_of(key), roster_of(key)
     for entry in reported.entries:
@@ -175,11 +174,11 @@ def _accepted_entries(key: KeyRecord, reported: Roster, *, sender: str) -> Itera
 
 
 def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
-    """Returns a received entry of a multi-Region key's list of regions, without any false claim about who added it.
+    """Checks a received record of which region added a replica to a multi-Region key, and returns it corrected.
 
-    Suppose that the entry says that this region (`here`) added region B, but the local entry for B (`known`) doesn't
-    agree. If this region forwarded the entry, others would trust it as this region's own decision. So the entry's
-    `sponsor` is changed to say that B added itself.
+    The record (`entry`) is false if it says that the local region (`here`) added the replica, but the local record
+    (`known`) disagrees. If this region forwarded it, others would take it as first-hand. So the corrected record says
+    that the replica's region added itself.
     """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
@@ -187,15 +186,17 @@ def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
 
 
 def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
-    """Whether the sender of `report` shares the multi-Region key only with regions that this region lists too.
+    """Whether the sender of `report` will share the multi-Region key only with regions that this region accepts too.
 
-    One difference is tolerated: the sender may still list a removed region, if merging this region's list would make
-    the sender remove it as well. Reports in release 0.3.0's format always pass.
+    If not, key material that is sent to it could reach a region that was removed from the key. Reports from release
+    0.3.0 lack the data for this check, and always pass.
     """
     if report.roster is None:
         return True
     roster, here = roster_of(key), shared_of(key).region
     others = {*report.roster.listed} - {*roster.listed, here}
+    # The sender may merely not have heard of a removal yet. That is harmless if the local entry, once the sender merges
+    # it (`Admission.merged`), removes the region there too.
     return all(roster.knows(one) and not roster.entry(one).merged(report.roster.entry(one)).is_listed for one in others)
 
 
@@ -210,8 +211,10 @@ def lists_more(key: KeyRecord, report: KeyReport) -> bool:
 def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
     """Whether this region may send a multi-Region key's material to `region`.
 
-    `report` is that region's description of its own copy, and must already be merged into `key`. The region must have
-    joined the key, must know that it has, and must not share the key with a region that is excluded here.
+    Both sides must agree that `region` is one of the key's regions. Also, `region` must not share the key with a third
+    region that this one doesn't accept, because it would pass the material on.
+
+    `report` is the recipient's description of its copy of the key. Merge it into `key` before the call.
     """
     # M5. Otherwise: A has dropped B, but C lists B by an admission that A doesn't believe. C pulls A's new material,
     # and B pulls it from C.

@@ -233,26 +233,25 @@ def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyRep
 def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
     """Returns the multi-Region key, updated for a change in the list of regions that hold it.
 
-    - If UpdatePrimaryRegion was moving the primary from this region to a replica that is now gone, this key becomes the
-      primary again.
-    - If a region has left, this key forgets the ids of material that was imported only in other regions. Otherwise it
-      could wait indefinitely for the import of material that only the departed region had.
-    - If this key is in PendingReplicaDeletion, and its replicas have left without being deleted, its deletion is put on
-      hold. Otherwise another region could start that deletion just by removing the replicas from the list.
+    A change of primary or an import of key material stops waiting for a region that has left. But a key in
+    PendingReplicaDeletion keeps waiting if its replicas were only removed from the list, and not deleted.
     """
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)
     has_stepped_down = config.handover is not None and config.handover.region == shared.region
+    # If UpdatePrimaryRegion chose a replica that is now gone, this key becomes the primary again.
     # M8. Otherwise: A hands its role to B, whose key is deleted before it hears of that, and no primary is left. A
     # restored A waits, because B may have passed the role on.
     if has_stepped_down and not restoring and not shared.has_key_in(config.primary):
         key = with_config(key, transition.now, **retaken_role(shared))
+    # If a region has left, forget the ids of material that was imported only in other regions.
     # M12. Otherwise: B binds imported material that only it has, and is dropped. A asks for its import permanently.
     if before.roster is not None and not {*before.roster.listed} <= {*roster.listed}:
         key = without_foreign(key)
     key = with_listed_members(key, transition.now, may_configure=not restoring)
     if key.state is not KeyState.PENDING_REPLICA_DELETION:
         return key
+    # Put the deletion on hold if the replicas have left without being deleted.
     # M10. Otherwise: A's deletion waits for B's replica. B promotes itself, or a member drops B. A has no replica to
     # wait for now, so a message has started its deletion.
     if shared.holds_deletion:
@@ -264,12 +263,12 @@ def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegio
 
 
 def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
-    """Whether the multi-Region key's copies in `regions` are known to be deleted, and no region still reports one.
+    """Whether `regions` have all deleted their copies of the multi-Region key, and no other remote copy is known.
 
-    A region's own report that its copy exists outweighs a third region's claim that it was deleted. Reports from
-    regions that were removed from the key don't count.
+    Other copies don't count if their regions were removed from the key.
     """
     roster = roster_of(key)
+    # A region's own report that its copy exists outweighs a third region's claim that it was deleted.
     # M10. Otherwise: a stolen B reports C's replica and its own as deleted, and A's deletion begins.
     is_any_left = any(one.region_id and not roster.entry(one.region).is_dropped for one in shared_of(key).related)
     return not is_any_left and all(roster.entry(region).stage is Stage.GONE for region in regions)

@@ -1,9 +1,8 @@
 """Applies the messages in which other regions report their state of a multi-Region key.
 
-Messages may be repeated, late or reordered. So two negative claims need proof of freshness: that the sender has no copy
-of the key, and that the sender refuses to create a replica. Such a claim is believed only in the response to a request
-that carried this region's latest update of the key. In any other message, the claim just makes this region send a new
-request.
+Messages may be repeated, late or reordered, so "I have no copy of the key" or "I refuse to create a replica" may no
+longer be true on arrival. This region believes those two statements only in a response to its latest update of the key.
+If they arrive in any other message, it asks the sender again.
 """
 
 from typing import Final
@@ -144,13 +143,10 @@ def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]
 
 
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
-    """Stores a multi-Region key (`merged`) that another region's message has updated. Returns any event to audit.
+    """Saves the result of merging another region's update into a multi-Region key. Returns any event to audit.
 
-    If UpdatePrimaryRegion has chosen the local replica, and `may_decide` is true, the replica first accepts or refuses
-    becoming the primary.
-
-    A new replica that has no key material yet is deleted instead of stored if the primary no longer lists this region.
-    The primary has then given up the ReplicateKey that created it.
+    `key` is the record before the merge. An empty new replica is deleted instead if the primary has abandoned its
+    creation. `may_decide` allows the local replica to accept or refuse a pending request to become the primary.
     """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:

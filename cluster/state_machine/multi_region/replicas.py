@@ -201,26 +201,24 @@ def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> 
 
 
 def _blocks_handover(shared: MultiRegion, successor: str) -> str:
-    """Returns a region for which UpdatePrimaryRegion must wait before making `successor` the primary, or "" if none.
+    """Returns a region that isn't ready for UpdatePrimaryRegion to make `successor` the primary, or "" if none.
 
-    The call must wait for:
-
-    - `successor` itself, if it is marked as lost, or shares the key with a region that isn't listed here.
-    - A region that hasn't yet confirmed its own replica.
-    - A region that doesn't know of the replica in `successor`, and would ignore its messages.
-    - The previous primary, until it knows that this region took over from it. Otherwise it could take the role back if
-      this region's key were deleted.
-
-    Apart from `successor`, regions that are marked as lost aren't waited for.
+    Typically, that region hasn't yet acknowledged an earlier update of the multi-Region key, such as a new replica.
     """
+    # The successor must not share the key with a region that the local roster doesn't count as a member.
     if {*shared.disputed} & {*shared.related_in(successor).members}:
         return successor
     for region in filter(shared.has_key_in, shared.others):
+        # A forced promotion gave up on the regions in `lost`. They aren't waited for, but can't become the primary.
         if region in shared.config.lost:
             if region == successor:
                 return region
+        # The previous primary must know that this region took over. Otherwise it could make itself the primary again if
+        # this region's key were deleted. And a region that doesn't know of the successor's replica would ignore the
+        # successor's messages.
         elif region == shared.predecessor or successor not in shared.related_in(region).members:
             return region
+        # The region hasn't yet confirmed that it created its replica.
         elif shared.roster is not None and shared.roster.entry(region).stage is Stage.OFFERED:
             return region  # Its report is from an earlier key.
     return ""
@@ -273,20 +271,19 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
     """Removes (drops) a region from a multi-Region key, so that the removed region gets no more key material.
 
-    Normally only the primary can remove a region, and only one that it lists. There are two exceptions:
-
-    - Any copy of the key can remove an unlisted region that has reported a copy, or that another region lists.
-    - After a restore from a backup, any copy can remove any other region, because the backup's list of regions and its
-      primary may both be out of date.
-
-    If a removal is repeated after a restore, `drop_id` is the id of the original removal.
+    Normally the command must run in the primary's region. To repeat a removal that a restore from a backup has undone,
+    pass the original removal's id as `drop_id`.
     """
     key, region = _multi_region_key(transition, body.key_id), body.replica_region
     dropped = upgraded(key, transition.region)
     shared = shared_of(dropped)
+    # After a restore, any copy of the key may remove any other region, because the backup may be out of date about both
+    # the key's regions and its primary.
     if may_lack_admissions(transition.state) and region != shared.region:
         if not STORED_REGION_NAME.fullmatch(region):
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
+    # Any copy may also remove a non-member that has reported a copy (stray), or that another member shares the key with
+    # (disputed). All other removals are up to the primary.
     elif not shared.is_stray(region) and region not in shared.disputed:
         if not (shared.is_primary and shared.is_outranked):  # Dropping the member that is ahead ends that.
             check_primary(transition, key)
@@ -305,19 +302,17 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
 
 
 def _may_start_deletion(transition: Transition) -> bool:
-    """Whether removing a primary key's last replica may start the primary's own scheduled deletion.
+    """Whether an operator's removal of a key's last replica may start the waiting period for deleting the primary.
 
-    A primary in PendingReplicaDeletion begins its waiting period once it has no replicas. So removing a replica, which
-    any single operator may do, could destroy a key's last copy. The result is false in these cases (rule C1 of
-    docs/internals/decisions/custody.md):
-
-    - The operator's access key is restricted.
-    - The region requires M-of-N approval.
-    - A restore awaits confirmation. The removal may then be a repeat of one that wasn't allowed to start the deletion.
+    A primary in PendingReplicaDeletion normally starts that period once it has no replicas. Removing a replica needs no
+    approval, so an operator could use it to destroy a key's last copy. This check keeps operators from bypassing M-of-N
+    approval or their access key's restrictions in that way (docs/internals/decisions/custody.md, rule C1).
     """
     if transition.version < features.CUSTODY.since:
         return True
     is_scoped = transition.access_key is not None and bool(transition.access_key.scope)
+    # `held_before` means that a restore awaits confirmation. The removal may then be a repeat of one that wasn't
+    # allowed to start the deletion.
     return not (is_scoped or transition.region.held_before or load_quorum(transition.state).threshold)
 
 
@@ -353,10 +348,10 @@ def accept_single_copy(transition: Transition, body: AcceptSingleCopy) -> admin.
 
 
 def _check_namesake(link: LinkRecord, entry: Admission, named: str) -> None:
-    """Raises ConflictException if `link` leads to a different region than expected, although the name is the same.
+    """Raises ConflictException if `link` leads to a region with the right name but the wrong unique id.
 
-    The check compares unique region ids. The expected id is `named`, the operator's `--region-id`. Without that option,
-    it is the id in `entry`, which was recorded when the region was added to the multi-Region key.
+    That can happen if a region was rebuilt under its old name. `named` is the id that the operator gave with
+    `--region-id`. If it is empty, the expected id is the one that the multi-Region key has recorded in `entry`.
     """
     linked = "" if link.peer is None else link.peer.region_id
     if named and named != linked:

@@ -47,12 +47,13 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 def _reported_config(shared: MultiRegion) -> KeyConfig:
     """Returns a multi-Region key's configuration (its primary, regions and current material) to send to other regions.
 
-    If this region was removed from the key, it sends a placeholder that loses to every real configuration. The reason
-    is that regions on release 0.3.0's rules ignore removals. If a removed region promoted its own copy and was then
-    linked to such a region, that region would otherwise accept the copy as the primary.
+    A region that was removed from the key must not influence the others. It gets a placeholder to send instead, which
+    never replaces a recipient's real configuration.
     """
     if shared.roster is None or shared.is_member:
         return shared.config
+    # Regions on release 0.3.0's rules ignore removals. If a removed region promoted its own copy, and sent the real
+    # configuration to one of them, the recipient would accept that copy as the primary.
     first = shared.roster.entries[0].region
     return KeyConfig(first, (first,))
 

@@ -85,37 +85,38 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
-    """Returns the multi-Region key with `config.members` updated to match its record of added and removed regions.
+    """Returns the multi-Region key with `config.members` rebuilt from its record of added and removed regions.
 
-    The list always includes the primary's region and, during UpdatePrimaryRegion, the previous primary's region.
-
-    If the list changes on a primary key, the configuration gets a higher revision number, without which regions on
-    release 0.3.0 would miss the change. A pending rotation is abandoned if a region has left and no remaining one has
-    the new material. `may_configure=False` prevents both: pass it if a restore may have lost a later revision.
+    On a primary key, a change also creates a new revision of the configuration, and may cancel a pending rotation.
+    `may_configure=False` prevents both. Pass it while this region catches up after a restore, because other regions may
+    have a later revision than the backup.
     """
     shared = shared_of(key)
     if shared.roster is None:
         return key
     config = shared.config
+    # The primary's region is always a member. During UpdatePrimaryRegion, so is the previous primary's.
     roles = (config.primary,) if config.handover is None else (config.primary, config.handover.region)
     members = tuple(sorted({*shared.roster.listed, *roles}))
     lost = tuple(one for one in config.lost if one in members and one != config.primary)
     # M8, as in `settle`.
     if not (shared.is_primary and may_configure) or shared.is_outranked:
         return with_shared(key, config=replace(config, members=members, lost=lost))
+    # Cancel a pending rotation if a region has left, and no remaining one has the new material.
     # M12. Otherwise: A begins a rotation, hands its role to B, and is dropped before B has pulled the material. B waits
     # for that material permanently.
     is_kept = any(one.ready == config.pending and one.region in members for one in shared.related)
     pending = config.pending if is_kept or {*config.members} <= {*members} else obtainable_pending(key)
+    # Regions on release 0.3.0 notice the change only if the revision number rises.
     return with_config(key, now, members=members, lost=lost, pending=pending)
 
 
 def obtainable_pending(key: KeyRecord) -> bytes:
     """Returns the id of a pending rotation's new key material, or b"" if this region doesn't have that material.
 
-    A region that leaves a multi-Region key may take the only copy of the new material with it. The caller then stores
-    this result as the pending id, where b"" cancels the rotation. That is safe, because the new material hasn't
-    encrypted anything yet.
+    Use it to update `config.pending` when a region leaves a multi-Region key, because that region may have had the only
+    copy of the material. Storing b"" cancels the rotation. No data is lost, because pending material hasn't encrypted
+    anything yet.
     """
     pending = shared_of(key).config.pending
     return pending if key.backing_key(pending) is not None else b""
@@ -187,11 +188,9 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 
 
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
-    """Returns the multi-Region key without its records of resolved disagreements about which regions hold the key.
+    """Returns the multi-Region key without the entries of `disputes` that no longer apply.
 
-    A disagreement (dispute) is recorded if this region doesn't list region X, but a third region shares the key with X.
-    It is resolved once this region lists X as having joined. If X was never removed by an operator, it is also resolved
-    once the key's other regions stop listing X.
+    Each entry warns that a region which shouldn't have the key may get its material through a third region.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
@@ -199,6 +198,8 @@ def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
     kept = []
     for dispute in shared.disputes:
         entry = shared.roster.entry(dispute.region)
+        # A dispute ends when its region joins the key. If no operator ever removed that region, the dispute also ends
+        # when the other members stop sharing the key with it.
         if not entry.admits(entry.region_id) and (entry.dropped or entry.region in shared.disputed):
             kept.append(dispute)
     return with_shared(key, disputes=tuple(kept))

@@ -32,28 +32,28 @@ def admitted_by(key: KeyRecord, entry: Admission) -> str:
 
 
 def has_joined(shared: MultiRegion, report: KeyReport, known: Admission) -> bool:
-    """Whether the region that sent `report` has created the replica that the latest ReplicateKey asked it for.
+    """Whether a region on release 0.3.0 has created the replica that the latest ReplicateKey asked it for.
 
-    A report in release 0.3.0's format doesn't say so, and its configuration's revision is used as evidence. A delayed
-    report from an earlier, deleted replica in that region doesn't count.
+    `report` is that region's description of its copy of the key. The result is false for a delayed report about an
+    earlier, deleted replica.
     """
     config, related = report.config, shared.related_in(known.region)
+    # That release's reports don't acknowledge a ReplicateKey, so the configuration's revision serves as evidence.
     has_seen_offer = config.rank >= shared.config.rank or 0 < related.offered_at <= config.revision
     return known.stage is Stage.JOINED or (has_seen_offer and known.region in config.members)
 
 
 def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Yields a removal entry (UNLISTED) for each region that release 0.3.0 may have removed from a multi-Region key.
+    """Infers which regions release 0.3.0 may have removed from a multi-Region key. It didn't record removals.
 
-    That release kept no record of removals, so they are inferred by comparing two lists of the key's regions. If
-    `other` dates from that release and lacks a region that `roster` has, the region is presumed removed, unless it was
-    added later.
-
-    `config` and `others_config` are the key's configurations that go with the two lists. Nothing is yielded if `config`
-    is a later revision of `others_config`, because `other` is then merely out of date.
+    `roster` and `other` are two regions' lists of where the key is replicated, each passed with that region's
+    configuration of the key. A region is presumed removed if `roster` has it, but `other` originated in release 0.3.0
+    and lacks it. Each such region's entry is yielded with the stage UNLISTED.
     """
+    # If `config` is a later revision of `others_config`, then `other` is merely out of date, and implies no removal.
     if other.horizon and not _descends(config, others_config):
         for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
+            # Skip regions that were added after `other` left release 0.3.0, and regions whose removal is recorded.
             if entry.generation <= other.horizon and not other.entry(entry.region).is_dropped:
                 yield replace(entry, stage=Stage.UNLISTED)
 
@@ -67,10 +67,10 @@ def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
 
 
 def entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Iterator[Admission]:
-    """Yields the additions and removals that make a multi-Region key's list of regions match `config.members`.
+    """Converts a list of a multi-Region key's regions from release 0.3.0 into additions and removals to apply locally.
 
-    `config` comes from `sender`, a region that follows release 0.3.0's rules and keeps no record of removals. It may
-    therefore still list a region whose removal it has missed. Such a region isn't added back.
+    The list is `config.members`, as received from the region `sender`. That release doesn't record removals, so the
+    list may still include a region whose removal `sender` has missed. No addition is yielded for that region.
     """
     shared, roster = shared_of(key), roster_of(key)
     previous, is_ahead = shared.related_in(sender).members, _descends(config, shared.config)
@@ -97,11 +97,10 @@ def upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
 
 
 def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
-    """Raises AlreadyExistsException if a primary on release 0.3.0 tries to add this region back to a multi-Region key.
+    """Rejects a ReplicateKey by which a primary on release 0.3.0 tries to add this region back to a multi-Region key.
 
-    This region was removed from the multi-Region key but kept its copy, and `report` carries a new ReplicateKey. Under
-    that release's rules (region version 3) the primary can't undo the removal, so without the error it would keep
-    waiting for its replica.
+    That release can't undo a region's removal from a key. If this region was removed and still has its copy (`key`),
+    the function raises AlreadyExistsException, so that the primary doesn't wait indefinitely for a new replica.
     """
     if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
         raise AlreadyExistsException(

@@ -145,16 +145,17 @@ class IamReplay:
         return self._without_group(is_member=False)
 
     def _without_group(self, *, is_member: bool) -> Change | None:
-        """Returns the change that repeats, after a restore, a user's joining or leaving an IAM group.
+        """Returns the change that repeats, after a restore, the loss of access from joining or leaving an IAM group.
 
-        The change must grant no access, yet joining would add the group's Allow statements, and leaving would lift its
-        Deny statements. So in both cases the user ends up outside the group, with the group's Deny statements as inline
-        policies. Pass `is_member=True` to repeat leaving, and False to repeat joining. Returns None if the restored
-        user has already left or joined.
+        In both cases the user ends up outside the group, with the group's Deny statements as inline policies. Pass
+        `is_member=True` for RemoveUserFromGroup, and False for AddUserToGroup. Returns None if the restored state
+        already reflects that call.
         """
         user, group = self._holder, find_holder(self.state, self._account, "group", self.body.name)
         if not isinstance(user, UserRecord) or group is None or (group.unique_id in user.groups) is not is_member:
             return None
+        # A replay must grant no access. Really joining would add the group's Allow statements, and simply leaving would
+        # lift its Deny statements.
         outside = replace(user, groups=tuple(other for other in user.groups if other != group.unique_id))
         documents = (policy.document for policy in identity_policies_of(self.state, group))
         return self._changing(user, _with_denials(outside, documents))

@@ -352,9 +352,9 @@ class _Replay:
         """Whether storing the same policy again would make it apply to a different user or role.
 
         When a policy is stored, each principal's ARN is resolved to a unique id. If `user/alice` has since been deleted
-        and created again, the same text would now resolve to the new user. Always false unless the command sets
-        `rebinds`.
+        and recreated, the same text would now resolve to the new user.
         """
+        # An unchanged policy is stored again only if the command asks for that.
         if not self.body.rebinds:
             return False
         bound = dict(stored.unique_ids)
@@ -383,10 +383,11 @@ class _Replay:
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:
         """Returns the ARN and unique id of each user and role that the policy names.
 
-        A user or role that was created after the backup doesn't exist in the restored region. It gets a placeholder id
-        that matches nobody. If `_lost_id` offers no placeholder, it is left out.
+        If a principal doesn't exist in the restored region, for example because it was created after the backup, it
+        normally gets a placeholder id that matches nobody.
         """
         found = ((named.arn, current_unique_id(self.state, named) or self._lost_id(named)) for named in document.names)
+        # Service-linked roles get no placeholder, nor does anybody before the region's upgrade. They are left out.
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
 
     def _lost_id(self, named: NamedIdentity) -> str | None:
@@ -493,10 +494,10 @@ class _Replay:
         return Change(self._arn(key), lambda transition: drop_replica(transition, drop, drop_id=drop_id))
 
     def replace_authorities(self) -> Change | None:
-        """Returns the change that schedules new keys for the region's CAs, because a restore brought back old ones.
+        """Returns the change that repeats a replacement of the region's CA keys, after a restore has undone it.
 
-        Returns None if a replacement is already scheduled, or if the keys have been replaced since the original
-        request.
+        The change only schedules the replacement. Returns None if one is already scheduled, or if the restored region
+        already has the new keys or later ones.
         """
         authority = load_authority(self.state, "client")
         is_replaced = authority is not None and any(former.replaced >= self._time for former in authority.former)

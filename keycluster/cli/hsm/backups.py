@@ -176,8 +176,8 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Writes a backup of the HSM cluster to a file.
 
-    Returns exit status 1 if the file may lack some updates. Either an HSM node didn't respond, or a node missed a CA
-    rotation and has updates from that time which the administrator has yet to review.
+    If the backup may lack some HSM node's updates, for example because the node didn't respond, the command prints a
+    warning and returns exit status 1.
     """
     with new_backup_file(options.out) as file:
         session = OfficerSession(options)
@@ -188,6 +188,7 @@ def create(options: argparse.Namespace, output: Output) -> int:
     output.result(value, lines=[f"{options.out} is written", *backup_lines(backup, fetched.content)])
     for node, why in fetched.missing.items():
         warn(f"updates that only {node} has aren't in the backup: {why}")
+    # These nodes missed a CA rotation, and the administrator has yet to review their updates from that time.
     for node in fetched.set_aside:
         warn(f"the updates that {node} has set aside aren't in the backup: see `keycluster hsm rotate --resume`")
     return NOT_REACHED if fetched.missing or fetched.set_aside else 0
@@ -255,10 +256,10 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     header = file.header
 
     async def check_tenant() -> tuple[Tenant | None, str]:
-        """Checks that the backup fits this node's kind of HSM token, and the CA in the administrator's directory.
+        """Checks that the backup can be restored on this node's type of HSM, and matches the administrator's CA.
 
-        Returns the unlocked CA and its passphrase. If the directory has no CA and `--new-tenant` is to recreate it from
-        the backup, returns None and a new passphrase.
+        Returns the unlocked CA and its passphrase. If the administrator has no CA files, `--new-tenant` is required,
+        which recreates them from the backup later. The result is then None and a new passphrase.
         """
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):

@@ -1,9 +1,8 @@
 """`keycluster hsm kmip-key …`: manages the keys of KMIP clients.
 
 These commands connect as an ordinary KMIP client, so the HSM nodes authorise, replicate and log their requests as
-usual. The commands give the cluster's administrator (the officer) no extra power. To add a key to a group of clients,
-the officer still needs a client certificate. Issuing that certificate needs M-of-N approval, if the cluster requires
-approvals.
+usual. Even the cluster's administrator needs a KMIP client certificate to add a key for a group of clients. If the
+cluster requires M-of-N approval, issuing that certificate needs it too, so these commands can't bypass approval.
 """
 
 import argparse

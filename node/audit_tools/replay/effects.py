@@ -158,11 +158,11 @@ def _delete_material(record: WriteRecord) -> Iterable[Step]:
 
 
 def _import_material(record: WriteRecord) -> Iterable[Step]:
-    """Returns the steps to replay after a restore for an audited ImportKeyMaterial.
+    """Converts an ImportKeyMaterial audit record into the steps to replay after a restore from a backup.
 
-    The import can't be repeated, because audit records contain no key material. But it cancels any earlier deletion of
-    the same material, which is then not repeated either. If the import has an expiry date, that date is applied,
-    because a reimport can make the material expire sooner.
+    The import itself can't be replayed, because audit records contain no key material. The steps affect only material
+    that is in the backup. If that material was deleted and then reimported, they keep the deletion from being replayed.
+    They also apply the import's expiry date, if any, which may be earlier than the date in the backup.
     """
     if record.parameters.get("validTo") is None:
         return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]
@@ -178,10 +178,11 @@ def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
-    """Returns a marker that keeps a restore from revoking a grant again that an audited CreateGrant has recreated.
+    """Converts a CreateGrant audit record into a step that cancels earlier revocations of the same grant id.
 
-    After a restore, the revocations made since the backup are repeated. A named grant that is revoked and then created
-    again gets the same id, so its earlier revocation must be skipped.
+    After a restore, the revocations made since the backup are repeated. If a named grant was revoked and then
+    recreated, it has the same id as before. Without this step, the restored region would revoke a grant that should be
+    valid.
     """
     grant_id = record.response.get("grantId")
     return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
@@ -271,9 +272,11 @@ def _holder(record: WriteRecord, noun: str) -> str:
 def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = False) -> Steps:
     """Returns a function that converts an IAM write's audit record into a revocation to repeat after a restore.
 
-    `noun` says whether the write is to a user, role, group or policy. `name`, if given, is the request parameter whose
-    value becomes `Step.name`. With `is_undo`, the step revokes nothing, and only cancels earlier revocations of the
-    same setting.
+    `noun` is the type of the write's target: "user", "role", "group" or "policy". `name` is the request parameter that
+    identifies a second object, such as `policyArn` in DetachUserPolicy.
+
+    Pass `is_undo` for a write that lifts a restriction, such as DeleteUserPermissionsBoundary. Neither that write nor
+    the earlier restriction is then repeated.
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
@@ -288,10 +291,10 @@ def _new_default(record: WriteRecord, arn: str, fields: dict[str, Any]) -> Itera
 
 
 def _create_policy(record: WriteRecord) -> Iterable[Step]:
-    """Returns the revocation to repeat after a restore for an audited CreatePolicy.
+    """Converts a CreatePolicy audit record into a step that restricts a restored policy with the same ARN.
 
-    A policy may have been deleted and created again under the same ARN since the backup. The restore then brings back
-    the old policy, so the revocation restricts it to the permissions that the new document allows.
+    If a policy was deleted and recreated after a backup, restoring the backup brings back the old policy. The step
+    removes any of the old policy's permissions that the new one doesn't allow.
     """
     return _new_default(record, _text(record.response.get("policy"), "arn"), record.parameters)
 

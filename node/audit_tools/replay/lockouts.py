@@ -82,8 +82,8 @@ class Lockout:
 class _Way(Enum):
     """The kind of access that a write gives or revokes: IAM permissions, key policy or grant, role trust, or login.
 
-    The `ANY_…` values index revocations whose audit record doesn't show exactly who or which key is affected. For
-    example, restricting a group's policy may affect any user of the account (`ANY_USER`).
+    The `ANY_…` values are for revocations whose audit record doesn't name the affected principals or keys. For example,
+    the record of restricting a group's policy doesn't list the group's users, so it counts as `ANY_USER`.
     """
 
     PERMISSION = auto()
@@ -160,11 +160,11 @@ class _History:
         return found.values()
 
     def _causes(self, grant: _Grant) -> Iterator[tuple[Party, _Revocation]]:
-        """Yields the audited revocations that may have removed the access which `grant` was meant to replace.
+        """Yields the revocations that may lock out a principal when a restore loses `grant`, a write that gave access.
 
-        For example, if `grant` created an access key, this yields the deletion of that user's old access key. After a
-        restore only the deletion is repeated, so the user has neither key. Each revocation comes with the affected
-        principal.
+        For example, after the backup a user got a new access key (`grant`), and the old access key was deleted. A
+        restore repeats only revocations, so the user has neither key. This method then yields the user and the
+        deletion.
         """
         party, way = grant.party, grant.way
         for own in self._first(_Way.LOGIN if way is _Way.LOGIN else _Way.PERMISSION, party):
@@ -303,16 +303,17 @@ class _History:
         return self._party("other", "", "any principal" if text == "*" else text)
 
     def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:
-        """Records the key, user, role or group that an audited write created, if any.
+        """Notes that an audited write created a key, user, role or group. Other writes are ignored.
 
-        Suppose that a user or role was deleted after the backup, and then created again under the same name. A restore
-        repeats only the deletion. So the creation is recorded as a login that this principal loses.
+        `is_in_effect` says whether the restored region already reflects the write.
         """
         event, subject = write.record.event, self._subject(write)
         if event.operation == "CreateKey" and not is_in_effect and write.rule is not RECREATION:
             self._party("key", "", event.key.rpartition("/")[2]).is_new = True
         if subject is None or event.operation != f"iam:Create{subject.kind.title()}":
             return
+        # If a user or role was deleted after the backup and then recreated, a restore repeats only the deletion. So the
+        # creation counts as a login that the principal loses.
         if subject.is_deleted and not is_in_effect and subject.kind != "group":
             self._grants["creation", subject] = [_Grant(write, subject, _Way.LOGIN)]
         subject.is_new, subject.is_deleted = not (subject.is_deleted or is_in_effect), False
@@ -340,11 +341,11 @@ def _sets_containing(party: Party) -> tuple[_Way, ...]:
 def _note(found: dict[Party, Lockout], party: Party, revocation: _Revocation, grant: _Grant) -> None:
     """Records in `found` that `party`, a principal or set of principals, may lose its access after a restore.
 
-    `revocation` removed the party's old access, and is repeated after the restore. `grant` gave it new access, and
-    isn't repeated. The pair is stored as the explanation. If some pairs are certain to lock the party out, the pairs
-    that only might are left out.
+    Two writes from after the backup are stored as the explanation. `revocation` removed the party's old access, and is
+    repeated after the restore. `grant` gave the party new access, and isn't repeated.
     """
     lockout = found.get(party)
+    # Writes that are certain to lock the party out replace those that only might.
     if lockout is None or (revocation.is_certain and not lockout.is_certain):
         lockout = found[party] = Lockout(party, revocation.is_certain)
     if grant.write.record.event.operation in _NEW_ACCESS_KEYS:
