@@ -255,8 +255,8 @@ def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
 def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
     """Copies `officer.sealed`, the file with the CAs' encrypted private keys, and returns the copy's path.
 
-    A restore calls this if a CA rotation was interrupted. The restore drops that rotation's new CA from the file, but
-    some old HSM nodes may already have switched to it. The copy preserves the key that is needed to manage them.
+    Call this before restoring a cluster that was lost in the middle of a CA rotation. The restore deletes the new CA's
+    key from the file, but the administrator needs that key to manage any surviving HSM node that uses the new CA.
     """
     path = folder / f"{OFFICER_NAME}.before-restore"
     disk.replace(path, disk.read(folder / OFFICER_NAME) or b"")

@@ -33,11 +33,8 @@ async def prepare_token(
     Pass `pins` if the administrator has already initialised the token. Otherwise the node initialises a free token,
     with PINs derived from its own secret.
 
-    Derived PINs must never be tried on somebody else's token, because tokens lock or erase themselves after a few wrong
-    PINs. So the node adds the token's label to `secrets` and calls `save` before initialising it. A retry can then tell
-    the node's own token from somebody else's.
-
-    Returns the updated secrets. Raises `TokenFailed`.
+    `save` must write `secrets` to disk, so that an interrupted call can be retried. Returns the updated secrets. Raises
+    `TokenFailed`.
     """
     settings = _module(config.token)
     if pins is not None:
@@ -51,6 +48,8 @@ async def prepare_token(
                 "--so-pin-file and --user-pin-file, or choose another label for a free token"
             )
         secrets = msgspec.structs.replace(secrets, token_label=settings.label, token_pins=None)
+    # Save the token's label before initialising it, so that a retry can tell this node's token from somebody else's.
+    # Derived PINs must never be tried on another token: a few wrong PINs can lock or erase it.
     if save is not None:
         await save(secrets)
     if settings is not None and secrets.token_pins is None:

@@ -247,12 +247,9 @@ class PasswordLogins(ABC, Generic[U]):
         return self._clock.wall() // SECOND
 
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
-        """Returns the next password version (epoch) for a user. Storing a new epoch revokes the user's sessions.
-
-        The epoch is a timestamp, because a counter could repeat. Suppose that one password reset raised it from 4 to 5.
-        An HSM node that missed that reset would also choose 5 for the next one, and so fail to revoke the sessions
-        opened between the two.
-        """
+        """Returns the next password version (epoch) for a user. Storing a new epoch revokes the user's sessions."""
+        # A timestamp, because a counter could repeat. If one password reset raised it from 4 to 5, a node that missed
+        # that reset would also choose 5 for the next one, and fail to revoke the sessions opened between the two.
         return max(base.epoch + 1, self._clock.wall())
 
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:

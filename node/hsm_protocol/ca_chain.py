@@ -102,11 +102,11 @@ class CaChain:
         return chain
 
     def check_generation(self, record: Fact) -> None:
-        """Raises `RecordRefused` if a replicated record is numbered for a CA rotation that hasn't happened yet.
+        """Raises `RecordRefused` if a replicated record claims to follow a CA rotation that hasn't happened yet.
 
-        A rotation is meant to lock out an attacker who has stolen the cluster's keys. Without this check, they could
-        plant key material that they know, and give it the next rotation's number. After that rotation, the material
-        would look new and be trusted.
+        Key material is tagged with the number of rotations that preceded its creation. Without this check, an attacker
+        with the cluster's keys could plant material with a higher number. The cluster would then trust that material as
+        new after the very rotation that was meant to lock the attacker out.
         """
         claimed = {FactKind.KEY: masking_generation(record), FactKind.MASKING_GENERATION: record.version}
         if record.kind is FactKind.ROTATION_ATTEMPT:

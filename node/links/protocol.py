@@ -107,10 +107,10 @@ class Session:
         self._received = 0
 
     def belongs_to(self, link: OpenLink) -> bool:
-        """Whether this connection may stay open, given `link`, the current record of the link between the two regions.
+        """Whether this connection to another region is still valid under `link`, the current settings for that region.
 
-        The result is false if either region's identity or keys have changed since the handshake. It is also false if an
-        operator has since run `region link confirm` in this region, as is needed after a restore.
+        A connection becomes invalid if either region's identity or keys change, or if an operator runs `region link
+        confirm` here to resume replication after a restore.
         """
         old = self._link
         return (link.here, link.there, link.record.incarnation) == (old.here, old.there, old.record.incarnation)

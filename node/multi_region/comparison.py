@@ -55,11 +55,10 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
 
 
 def _awaits_offer(shared: MultiRegion, region: str) -> bool:
-    """Whether a multi-Region key's replica in `region` has been requested, but may not exist yet.
+    """Whether a third region has begun replicating this multi-Region key to `region`, with no known outcome yet.
 
-    For example, the primary in region A has begun ReplicateKey to region C. This region, B, knows that, but has never
-    heard from C about the key. A's request may have been lost, so B can't expect C to have the key. The result is
-    always false if the primary is in this region or in `region`.
+    For example, this is region B, and the primary in A has begun ReplicateKey to C. A's request may have been lost, so
+    B doesn't expect C to have the key until C itself reports it.
     """
     if shared.roster is None or shared.config.primary in (shared.region, region):
         return False
@@ -86,12 +85,11 @@ def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: C
 def _digest(key: KeyRecord, clock: int, link: LinkRecord, peer: LinkPeer) -> bytes:
     """Returns the hash of a multi-Region key's state that two regions compare to detect a disagreement.
 
-    `clock` is the logical clock of the key's copy in the region that responds to the comparison. That region passes its
-    current value, and the requesting region passes the last value that it has heard.
-
-    The hash is salted with a random id that only the key's regions know (its lineage). So no other region can use the
-    hash to test guesses about the key's state.
+    If region A is checking that it is up to date with region B, `clock` is the logical clock of B's copy of the key. B
+    passes the current value, and A passes the last value that it received from B.
     """
     shared = shared_of(key)
     agreed = (shared.config.rank, sorted(material_ids(key))) if shared.shares_with(link.region, peer.region_id) else ()
+    # The lineage is a random id that only the key's regions know. It salts the hash, so that no other region can test
+    # guesses about the key's state.
     return sha256(msgspec.msgpack.encode((shared.lineage, clock, *agreed))).digest()[:DIGEST_BYTES]

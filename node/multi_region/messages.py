@@ -125,11 +125,11 @@ def request_for(
 ) -> KeyMessage:
     """Builds the message that sends a multi-Region key's state to `region`.
 
-    The message has only the account and the key id if the key doesn't exist here, or if `region` isn't known as one of
-    the key's regions.
+    The state is left out if the key doesn't exist here, or if `region` isn't known to have a copy of the key. The
+    message then has only the account and the key id.
 
-    Set `knows_lineage` to send the state to an unknown region that has proved that it has a copy. The proof is the
-    key's *lineage*, a random id that only the key's regions know.
+    `knows_lineage` skips the check of `region`. Set it if `region` has proved that it has a copy, by presenting the
+    key's *lineage*: a random id that only the key's regions know.
     """
     key = load_key(state, key_id)
     if key is None or not is_related(key, account, None):
@@ -223,7 +223,7 @@ def command_for(
 
 
 def _without_later_fields(report: KeyReport, version: int) -> KeyReport:
-    """Clears the fields of another region's report about a key that this region hasn't been upgraded to use yet.
+    """Returns another region's report about a multi-Region key, with all fields newer than `version` cleared.
 
     `version` is the feature level that all nodes of this region support. During a rolling upgrade, nodes on the old
     release ignore the newer fields, and the upgraded nodes must behave the same way.

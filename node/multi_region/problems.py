@@ -120,21 +120,20 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
 
 
 def lost_copy_of(key: KeyRecord) -> str:
-    """If the loss of another region's copy has left this multi-Region key as the only one, returns that region's name.
+    """Returns the region to name in a warning that this multi-Region key has lost its last copy outside this region.
 
-    Otherwise returns "". The result is also "" if the key is pending deletion, or an operator has accepted the single
-    copy. A lost region that the key still lists isn't returned either, because a separate warning covers it.
+    Returns "" if the warning isn't needed, for example because the key is pending deletion or an operator has accepted
+    having only one copy.
     """
     shared = shared_of(key)
+    # While the lost region is still in `shared.others`, a separate warning covers it.
     return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
-    """Returns the regions that a linked region lists as having this multi-Region key, but that this region doesn't.
+    """Returns the regions that a peer believes to have this multi-Region key, contrary to the local record.
 
-    For example, this region has removed C from the key's regions, but region B still lists C. C normally isn't returned
-    while an update for B is waiting to be sent (B is in `queued`), because B may just not have heard of the removal
-    yet.
+    `linked` names the peer regions to check. `queued` names the peers that have yet to receive an update of the key.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -143,6 +142,8 @@ def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]
     listed: set[str] = set()
     for member in map(shared.related_in, linked):
         if shared.shares_with(member.region, member.region_id):
+            # A peer in `queued` may just not have heard of a region's removal yet. So count only the regions whose
+            # latest removal is already recorded as disputed.
             listed.update(undecided.intersection(member.members) if member.region in queued else member.members)
     return [region for region in shared.disputed if region in listed]
 

@@ -84,14 +84,12 @@ class KeyReplicator:
             await self._send_queued(channel)
 
     async def _keep_comparing(self, channel: LinkChannel) -> None:
-        """Periodically compares all multi-Region keys with their copies in the linked region (anti-entropy).
-
-        The first comparison doesn't wait for the interval. This task restarts whenever the link changes, for example
-        after the other region was restored, and the copies may then differ.
-        """
+        """Periodically compares all multi-Region keys with their copies in the linked region (anti-entropy)."""
         while region_version(self._consensus.view) < features.REPLICA_COMPARISON.since:  # noqa: ASYNC110
             await trio.sleep(COMPARE_RETRY_S)
         backoff = Backoff(first_s=COMPARE_RETRY_S, longest_s=COMPARE_EVERY_S)
+        # Compare before the first wait. This task restarts whenever the link changes, for example after the other
+        # region was restored, and the copies may then differ.
         while True:
             while not await self._compare(channel):  # noqa: ASYNC110  # A retry, not a poll.
                 await trio.sleep(backoff.take())

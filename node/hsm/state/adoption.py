@@ -51,20 +51,13 @@ def adoption(
     me: NodeId,
     source: AdoptionSource | None,
 ) -> StoreUpdate:
-    """Returns the database update that switches this member to the newest CA in `chain`.
+    """Returns the database update that switches this HSM node to the cluster's new CA, the last one in `chain`.
 
     `records` holds the administrator's records, such as the member list, signed by the new CA. These replace the
     records that the old CA signed.
 
-    An attacker may have had the old CA's key. So these local records are quarantined (*set aside*) until the
-    administrator reviews them:
-
-    - Membership changes that the new member list doesn't reflect.
-    - Records signed by nodes that aren't on that list.
-    - If this member missed the rotation, all records that `source`, the peer that reported the rotation, lacks.
-
-    The same update stores the peer's versions of the quarantined records. Otherwise, quarantining the latest version of
-    a revocation, for example, would leave no version at all and give the access back. Raises `RecordRefused`.
+    The old CA's key may have been stolen, so the update also quarantines suspect local records for the administrator to
+    review. `source` has a peer's records to compare the local ones with. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -85,6 +78,8 @@ def adoption(
         return record.origin == OFFICER or before.get(record.origin) != after.get(record.origin)
 
     own = {(record.kind, record.name): record for _, record in store.after(0)}
+    # Stop using records signed by the old CA, or by a node that isn't on the new member list. If this node missed the
+    # rotation, also stop using all records that the peer lacks.
     withdrawn = {
         name: record
         for name, record in own.items()
@@ -97,6 +92,8 @@ def adoption(
             raise RecordRefused("this member has records from a member that the new CA doesn't know")
     else:
         keys = {**after, OFFICER: chain.officer_key}
+        # Store the peer's versions in the same update. Otherwise, quarantining the latest version of a revocation would
+        # leave no version at all, and give the access back.
         for name, record in source.peer_records.items():
             # New keys follow by replication, because the token must import them first.
             is_rule = not has_key(record) or (is_kmip_object(record) and name in withdrawn)
@@ -106,6 +103,7 @@ def adoption(
                     chain.check_generation(record)
                     written[name] = record
     deleted = [name for name, record in kept.items() if is_deleted(record, lambda *id_: written.get(id_))]
+    # Membership changes that the new member list doesn't reflect are quarantined too.
     unknown = [each for each in store.of(FactKind.MEMBER) if is_undone(each, written.get((each.kind, each.name)))]
     updates = [record for record in withdrawn.values() if record.origin != OFFICER and not store.is_withheld(record)]
     return StoreUpdate(
@@ -161,8 +159,8 @@ def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
     """Raises `RecordRefused` unless the peer that reports a CA rotation is still a cluster member under the new CA.
 
-    An HSM node that missed the rotation compares its records with that peer's, and stops using those that the peer
-    lacks. A removed node could abuse this to disable any record, by pretending not to have it.
+    An HSM node that missed the rotation treats the peer's database as authoritative, and quarantines any local record
+    that the peer lacks. Without this check, a removed node could disable any record by pretending not to have it.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)

@@ -42,26 +42,24 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 
 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
-    """Whether this HSM node may have missed an acknowledged revocation, given that it can't reach the nodes `unheard`.
+    """Whether the HSM nodes that this node can't reach (`unheard`) could have committed a revocation without it.
 
-    A revocation is acknowledged to the client once two AZs have stored it. So the result is true if `unheard` spans two
-    AZs: those nodes could have acknowledged a revocation among themselves.
-
-    The result is also true if this node and the peers that it reaches are all in one AZ, and some node is unreachable.
-    The administrator may believe that this AZ is lost, and have removed its nodes. The nodes in `unheard` would then be
-    the whole cluster, and could acknowledge revocations even from a single AZ.
+    `azs` maps every node of the cluster to its AZ.
     """
     heard = [node for node in azs if node not in unheard]
+    # There are two cases. If this node and the peers that it reaches are all in one AZ, the administrator may have
+    # given that AZ up and removed its nodes, leaving `unheard` as the whole cluster. And if `unheard` spans two AZs,
+    # those nodes can commit among themselves, because a revocation is acknowledged once two AZs have stored it.
     return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
 
 
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
     """Returns the reason why the cluster's CA can't be rotated without the HSM nodes in `absent_azs`, or "" if it can.
 
-    All absent nodes must be in the same AZ. A write is acknowledged once two AZs have stored it, so absent nodes in two
-    AZs could hold its only copies. That write would then be undone, because a node that missed a rotation stops using
-    the updates that the participants lack.
+    All absent nodes must be in the same AZ, or the rotation could lose an acknowledged write.
     """
+    # A rotation undoes any write that only absent nodes have. A write is acknowledged once two AZs have stored it, so
+    # absent nodes in two AZs could hold its only copies.
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""
     return (

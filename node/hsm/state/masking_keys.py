@@ -80,8 +80,8 @@ class MaskingKeys:
     async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
         """Sends this member's masking (key-wrapping) keys to its peers, and returns the peers that still lack any.
 
-        If keys in `wanted` don't exist anywhere yet, one member must generate them first. A fixed rule picks that
-        member from `generators`, so all members must pass the same list.
+        If the keys in `wanted` don't exist yet, one of the members in `generators` is chosen to generate them first.
+        All members must pass the same `generators`, so that they make the same choice.
 
         Raises `HsmRefusal` if this member lacks a wanted key and may not generate it, for example because a peer
         already has the key.
@@ -110,16 +110,15 @@ class MaskingKeys:
     ) -> str:
         """Returns the reason why this member may not generate the `missing` masking (key-wrapping) keys, or "".
 
-        All members need identical keys, so only one may generate them. This member may do so if all of these hold:
-
-        - No responding member has any of the missing keys. `held` lists the keys of each one.
-        - All members that are eligible to generate them (`generators`) have responded.
-        - Of those, this member has the most masking keys. A tie goes to the first name in sort order.
+        All members need identical keys, so only one of the candidates in `generators` may generate them. `held` maps
+        each reachable member to the masking keys that it has.
         """
+        # If a member already has one of the keys, it must send its copy.
         source = next((node for node, ids in held.items() if ids & missing), None)
         if source is None:
             if silent := sorted(set(generators) - held.keys()):
                 return f"every member must be running, but {', '.join(silent)} can't be reached"
+            # The candidate with the most masking keys generates the new ones. A tie goes to the first name.
             source = min(generators, key=lambda node: (-len(held[node]), node))
         return "" if source == self._sharing.me.node else f"{OTHER_SOURCE} {source}"
 

@@ -42,13 +42,13 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
     """Signs, but doesn't store, a record that revokes a permission, such as access to a shared key.
 
-    Returns a list with that one record, or an empty list if any HSM node may run a release that predates revocation
-    records. If that node later granted the permission again, it wouldn't cancel the record, and the newer nodes would
-    go on denying access.
+    Returns a list with that one record, or an empty list if any HSM node may run a release without such records.
     """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
         versions.discard(UNREPORTED)  # Link version 1 gets no records any more, so this member has only just joined.
+    # If an old node later granted the permission again, it wouldn't cancel the revocation record, and the newer nodes
+    # would go on denying access.
     if any(version < hsm_features.RESTRICTION_RECORDS.since for version in versions):
         return []
     return [permission.restriction(sharing.store, sharing.me.node, sharing.sign, until_s)]

@@ -69,8 +69,8 @@ def owner_of(content: ObjectFact) -> Account:
 def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
     """Merges two versions of a shared key's PKCS #11 labels and id, keeping only the values on which they agree.
 
-    If the key's label or id differs, it is replaced by `key`, the key's unique internal name. If the label of the key's
-    public half or of one of its certificates differs, that label is dropped.
+    A key must have a label and an id, so if either is in conflict, it falls back to `key`, the key's unique internal
+    name. The labels of its public key and certificates are optional, and are left out if they conflict.
     """
     labelled = {(each.name, each.label) for each in other.certificates}
     return SharedNames(
@@ -209,14 +209,12 @@ class ApplicationObjects:
             self._index(record)
 
     def _without_lost_names(self, record: Fact) -> Fact:
-        """Merges a received record of a shared key with the stored one, so that no dropped label or id comes back.
+        """Keeps a peer's update from restoring a shared key's PKCS #11 label or id that this HSM node has removed.
 
-        A user sees a key that was shared with them under a PKCS #11 label and id. If either clashes with another of
-        that user's objects, it is dropped permanently. During a partition, one HSM node may drop the label while
-        another drops the id. Keeping either node's record would undo the other's change.
+        When one user shares a key with another, the key's label or id may clash with one of the recipient's objects.
+        The clashing value is then permanently removed from the recipient's view of the key.
 
-        So if `record` has a value that the stored record has dropped, this returns a new version without that value.
-        Otherwise `record` is returned unchanged.
+        Returns the record to store: the peer's `record`, or a newer version of it without the removed values.
         """
         known = self._store.get(record.kind, record.name)
         if record.kind is not FactKind.KEY_SHARE or known is None:
@@ -224,6 +222,8 @@ class ApplicationObjects:
         old, share = content_of(known, ShareFact).names, content_of(record, ShareFact)
         if old is None or share.names is None or old.since != share.names.since:
             return record
+        # During a partition, one node may remove the label while another removes the id. Keeping either node's record
+        # would undo the other's removal, so merge the two.
         names = _common_names(record.name[:KEY_NAME_BYTES], share.names, old)
         if names == share.names:
             return record

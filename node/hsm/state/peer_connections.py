@@ -148,11 +148,10 @@ class PeerConnections:
     async def may_lack_objects(self) -> bool:
         """Whether this HSM node may lack a key that was successfully created elsewhere. Call this before listing keys.
 
-        The result is true if this node's token failed to import a key. It is also true if nodes in two AZs are
-        unreachable: a key's creation succeeds once two AZs have it, so those nodes could hold its only copies.
-
-        If any node is unreachable, the reachable nodes are polled first, since they may have copies of its new keys.
+        If any node is unreachable, this may first wait to fetch new keys from the reachable ones.
         """
+        # This member may lack a key if its token failed to import one, or if members in two AZs are unreachable. A
+        # key's creation succeeds once two AZs have it, so those members could hold its only copies.
         # Rule H5. If such a member reported a key as absent:
         #   1. A program creates its key at A and B, while C is cut off or lacks the masking keys.
         #   2. The program restarts, and searches at C.

@@ -9,10 +9,10 @@ A record's *place* is its sequence number in this store. Other members use it as
     rows(tab, key, record)      record = nonce 12 ‖ AES-256-GCM of the row, AAD = tab u8 ‖ key
 
     1  facts                    kind u8 ‖ name → [place, fact]
-    2  keys                     material name → `LocalKeyState`. Without a record, it awaits deletion from the token
+    2  keys                     material name → `LocalKeyState`. A key with no fact awaits removal from the token
     3  places                   another member's id → the last place read from that member
-    4  withheld                 name of an object's record → 0, until a second AZ is known to have it
-    5  set aside                kind u8 ‖ name → a fact that awaits the officer's decision (`set_aside.py`)
+    4  withheld                 name of a new KMIP object → 0. Hides the object until a second AZ has a copy
+    5  set aside                kind u8 ‖ name → a fact quarantined after a CA rotation (`set_aside.py`)
 
 `write` runs in a worker thread, one call at a time. `remember` then updates the in-memory copy on the event loop.
 """

@@ -1,13 +1,13 @@
 """The state that this HSM node replicates with the cluster's other members, as signed records (`Fact`).
 
-A received record is first verified. Then any key in the record is imported into the token, and finally the record is
-written to disk. So every record on disk is usable, and a crash between the steps has no effect. A deletion is first
-written to disk, and then applied to the token. Startup completes any interrupted deletions.
+The order of writes makes crashes safe. A received record is verified, any key in it is imported into the token, and
+only then is the record written to disk. A deletion is written to disk first, and then applied to the token. Startup
+completes any interrupted deletions.
 
 A key becomes usable once it is on disk in two AZs. The creating member stores the key locally before replicating it.
 
-A new KMIP object is *withheld* until a member in another AZ has a copy. A withheld object is hidden from clients, and
-is replicated only to other AZs. So every other stored object is known to be in two AZs, and is safe to serve.
+The member that creates a KMIP object *withholds* it from clients, and from peers in its own AZ, until another AZ has a
+copy. So any member that receives a KMIP object knows that two AZs have it, and can serve it immediately.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -196,13 +196,13 @@ class ReplicatedState:
     # Rotations.
 
     def is_in_transition(self, *, since: int) -> bool:
-        """Whether this HSM node is still in the middle of the rotation away from CA number `since` (0 is the first CA).
+        """Whether this HSM node may still trust an old CA, because the rotation that replaces the CA is unfinished.
 
-        A rotation has two steps: the participating nodes switch to a new CA, and then to new key-wrapping (masking)
-        keys. The result is true if this node is a participant in that rotation and any later ones, and hasn't taken the
-        second step. The rotation can't finish without this node, so the node may still rely on the old CA and masking
-        keys.
+        `since` is the old CA's position in the cluster's history of CAs, counting from 0. The result is false if this
+        node has missed that rotation or a later one.
         """
+        # Each participant switches first to the new CA, and then to new key-wrapping (masking) keys. So a participant
+        # that still uses the old masking keys knows that the rotation hasn't finished.
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
@@ -220,9 +220,8 @@ class ReplicatedState:
     def may_create_keys(self) -> bool:
         """Whether this HSM node may create keys, which it must not do while its key-wrapping keys are out of date.
 
-        New keys are replicated under the key-wrapping (masking) keys. A CA rotation replaces those, and once it has
-        finished, the old ones are treated as stolen. So the result is true only if the node uses the newest masking
-        keys, or knows that the rotation is still in progress.
+        New keys are replicated under the key-wrapping (masking) keys. Rotating the cluster's CA also replaces the
+        masking keys, in case they were stolen. The old ones may wrap new keys only until the rotation has finished.
         """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
@@ -234,10 +233,10 @@ class ReplicatedState:
     async def adopt(
         self, records: Sequence[Fact], *, source: AdoptionSource | None = None, sender: NodeId | None = None
     ) -> None:
-        """Switches this HSM node to the newest CA that `records` announce. Does nothing if it already knows that CA.
+        """Switches this HSM node to the cluster's new CA after a CA rotation. Does nothing if it has switched already.
 
-        Besides the records of the CA rotations, `records` must include all membership records that the new CA has
-        signed. `sender` is the peer that sent them. Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
+        `records` must contain the signed record of each rotation, and the full member list signed by the new CA.
+        `sender` is the peer that sent the records. Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
         """
         me = self.me
         if self.chain.extended(records, cluster_id=me.cluster_id) is self.chain:
@@ -267,10 +266,10 @@ class ReplicatedState:
         self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)
 
     async def use_masking_generation(self, generation: int) -> Fact:
-        """Makes this HSM node wrap new keys under the key-wrapping (masking) keys from CA rotation number `generation`.
+        """Selects the version of the key-wrapping (masking) keys under which this HSM node wraps new keys.
 
-        Does nothing if the node already uses those or later ones. Returns the record that says which generation is in
-        use, for the caller to send to the other nodes.
+        `generation` is the version number, which rises with each CA rotation. The node never goes back to an earlier
+        version. Returns a signed record of the version in use, for the caller to send to the other nodes.
         """
         record = self.sign(FactKind.MASKING_GENERATION, RECORD_NAME, version=generation)
         known = self.store.get(record.kind, record.name)
@@ -284,17 +283,15 @@ class ReplicatedState:
     async def learn(self, records: Sequence[Fact], *, sender: tuple[NodeId, bytes] | None = None) -> MergeResult:
         """Verifies and stores replicated records.
 
-        Membership records are processed first, because they hold the public keys that verify the other records.
+        `sender` is the sending HSM node's name and its CA's id. Raises `HsmRefusal` if that CA isn't trusted.
 
-        `sender` has the name of the sending HSM node and the id of the CA that it uses. Raises `HsmRefusal` if that CA
-        has been replaced and is no longer trusted.
-
-        If the records remove this node from the cluster, it destroys its keys, unless the removal lets it keep them (a
-        suspension). Raises `TokenError` if destroying them fails.
+        If a record removes this node from the cluster, the node destroys its keys, and raises `TokenError` if that
+        fails. A node that is only suspended keeps its keys.
         """
         async with self.adoption_lock.merging():
             if sender is not None and not self.trusts(*sender):
                 raise HsmRefusal(HsmCode.NOT_READY, UNTRUSTED_TEXT)
+            # Membership records are processed first, because their public keys verify the other records.
             return await self._learn(records)
 
     async def _learn(self, records: Sequence[Fact]) -> MergeResult:
@@ -350,16 +347,14 @@ class ReplicatedState:
         return record
 
     async def release(self, records: Iterable[Fact]) -> None:
-        """Makes the new KMIP objects among `records` visible to clients. Call this once another HSM node has a copy.
-
-        Peers poll for records by sequence number, and those in this node's AZ aren't sent hidden objects. Their cursors
-        may have moved past these records, so the records are written again with new sequence numbers.
-        """
+        """Makes the new KMIP objects among `records` visible to clients. Call this once another HSM node has a copy."""
         withheld = [record for record in records if self.store.is_withheld(record)]
         if not withheld:
             return
         async with self._writing:
             own = [self.store.get(record.kind, record.name) for record in withheld if self.store.is_withheld(record)]
+            # Writing the records again also gives them new sequence numbers. Peers in this AZ weren't sent the hidden
+            # objects, and their replication cursors may have moved past the old numbers.
             await self._write(StoreUpdate([record for record in own if record is not None]))
 
     def _checked(self, records: Sequence[Fact], learnt: MergeResult) -> list[Fact]:
@@ -443,9 +438,8 @@ class ReplicatedState:
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
         """Generates a key in the token, unless one with the name `key` exists or was deleted. Raises `TokenError`.
 
-        With `is_additional`, an existing key gets another version of its material. Each HSM node can generate only one
-        version of a key until the cluster's key-wrapping (masking) keys are next rotated. If this node already has, the
-        call does nothing.
+        With `is_additional`, this adds a version of key material to an existing key. It does nothing if this HSM node
+        has already generated material for that key since the cluster's key-wrapping (masking) keys were last rotated.
         """
         async with self._changing_keys:
             name = key_record_name(key, self.me.node, self._token.masking_generation)

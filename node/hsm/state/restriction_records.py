@@ -7,10 +7,9 @@ key unextractable or unsharing it, could be lost if it were only a field of that
   3. The partition ends, and C's version, without the restriction, wins at all nodes.
 So the restriction also gets a record of its own, which overrides the field.
 
-Each node that restricts a permission writes a separate restriction record. An odd version number means that the
-restriction is in force. Any node can lift it by writing the next, even version. For example, version 2 lifts version 1.
-If the first node has meanwhile repeated the restriction as version 3, that version wins. So a node can lift only
-restrictions that it has seen.
+A restriction record's version number shows its state: odd means in force, and even means lifted. Each node
+writes its restrictions to its own record, but any node can lift one by adding 1 to the version. A node can lift only
+restrictions that it has seen: if B lifts A's version 1 by writing 2, while A restricts again by writing 3, then 3 wins.
 """
 
 import hashlib

@@ -1,10 +1,11 @@
-"""Blocks new members and other CA rotations while an attempted rotation may still take effect.
+"""Keeps nodes from joining an HSM cluster during a rotation of its CA, and keeps two rotations from overlapping.
 
-A CA rotation installs a member list that the administrator confirmed in advance, so a node that joined later would be
-dropped. The member that begins the rotation (the *coordinator*) may commit it and then be unreachable indefinitely.
+A rotation replaces the member list with one that the administrator confirmed in advance. A node that joined after the
+confirmation would be dropped from the cluster.
 
 Rotations therefore use two-phase commit. In the first phase, every participating member stores a `ROTATION_ATTEMPT`
-record. Those members refuse joins until the attempt is closed.
+record, and refuses joins until it learns the outcome. There is no timeout, because the member that began the rotation
+(the *coordinator*) may have committed it before becoming unreachable.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -93,7 +94,7 @@ class RotationAttempts:
     async def note_removal(self) -> None:
         """Tries to cancel unfinished CA rotations, if the HSM nodes that began them have all been removed.
 
-        Call this after removing a node. It only saves time: the next node's join would otherwise have to do the same.
+        Call this after removing a node. The call is an optimisation: adding a node cancels those rotations too.
         """
         state, coordinators = self._state, self.coordinators()
         if (
@@ -106,9 +107,10 @@ class RotationAttempts:
                     await self._settle()
 
     async def _settle(self) -> None:
-        """Ensures that no unfinished CA rotation can still take effect, and records each one as closed.
+        """Cancels all unfinished attempts to rotate the cluster's CA.
 
-        Raises `HsmRefusal` if that can't be ensured, for example because the peer that began one is still a member.
+        Raises `HsmRefusal` if another HSM node might still complete one. For example, a peer's attempt can't be
+        cancelled from here until that peer has been removed from the cluster.
         """
         state = self._state
         await self.close_own()

@@ -96,14 +96,15 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     """Keeps or destroys, as the administrator has decided, the keys that this HSM node quarantined after a CA rotation.
 
-    The keys were quarantined because an attacker with the old CA's key could have created them. Other quarantined
-    updates are discarded in either case. The exception is the join of a node that the rotation left out of the cluster,
-    which stays listed because that node may still be serving.
+    The keys were quarantined because an attacker with the old CA's key could have created them. Quarantined updates to
+    existing keys and to users are discarded in either case.
 
     Call this only once the node has caught up with its peers. Raises `HsmRefusal` if a key can't be stored at the
     moment, or `TokenError`.
     """
-    unlisted = unlisted_members(state)  # They may still be serving, so they stay listed.
+    # Nodes that the rotation left off the member list may still be serving. Keep their membership records in
+    # quarantine, so that `undecided_updates` goes on reporting them to the administrator.
+    unlisted = unlisted_members(state)
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
     if keep:
         keys = new_keys(state.store.set_aside.values(), state.store.get)
@@ -115,10 +116,10 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
 
 
 def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
-    """Selects from `records` everything needed to recover the keys that a database lacks. `lookup` reads that database.
+    """Selects from `records` the keys to recover: those that `lookup` doesn't find in the database.
 
-    The result has the keys' material and attributes. It also has any records that restrict one of the KMIP keys, for
-    example by making it unextractable, so that no key comes back without its restrictions.
+    The result has the records of each key's material and attributes. It also has any records that restrict a selected
+    KMIP key, for example by making it unextractable, so that no key is recovered without its restrictions.
     """
     keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}

@@ -1,11 +1,9 @@
-"""Reads an HSM user's record, taking into account deletions and password resets, which are also stored separately.
+"""Reads HSM users' records in such a way that a concurrent update can't undo a deletion or a password reset.
 
-If two versions of a user's record conflict, the later timestamp wins. An HSM node with a fast clock could therefore
-undo a deletion or a password reset. To prevent that, each deletion or reset also writes a separate *restriction* record
-(design.md, rule H1).
+If two HSM nodes update a user's record concurrently, only one update survives, and a node with a fast clock may win. So
+each deletion or reset is also stored in a separate record, which overrides the user's record (design.md, rule H1).
 
-While a deletion's record is in force, the user counts as deleted. A reset cancels the records of the earlier resets
-that its node knows of. So if the records of two resets are in force, they were concurrent, and the user is locked.
+If two nodes have reset the same user's password concurrently, the user is treated as locked.
 """
 
 from typing import Final, TypeVar
@@ -56,10 +54,11 @@ def account_permission(name: str, user: UserFact) -> Permission:
 
 
 def password_permission(name: str, user: UserFact) -> Permission:
-    """Returns the `Permission` that stands for this HSM user's old passwords. Each password reset revokes it.
+    """Returns the identifier (`Permission`) under which resets of this HSM user's password are recorded.
 
-    The revocations are stored apart from the user's record. If two HSM nodes reset the password concurrently, both
-    revocations survive. That reveals the conflict, which could otherwise bring a replaced password back.
+    Each HSM node writes its resets to a record of its own, so concurrent resets at two nodes can be detected. Otherwise
+    one would silently overwrite the other, which could bring a leaked password back.
     """
     account = account_permission(name, user)
+    # A reset cancels the records of all resets that its node knows of, so two records in force were concurrent.
     return Permission(account.kind, account.name, f"password{account.detail}")

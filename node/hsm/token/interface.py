@@ -202,9 +202,9 @@ class Token(Protocol):
         destroyed, even on failure. Raises `KeyNotAccepted` if unwrapping fails, or if the token has a different key
         with the same id.
 
-        Each CA rotation creates a new generation of masking keys. `generation_max` is the number of rotations that the
-        caller knows of, and a key of a later generation raises `KeyNotAccepted` too. Otherwise a compromised sender
-        could plant the keys for a future rotation, and so keep access after that rotation.
+        Masking keys are replaced at each CA rotation, and carry that rotation's number. Pass the latest rotation's
+        number as `generation_max`. A key with a higher number raises `KeyNotAccepted`, so that a compromised sender
+        can't choose the keys that the cluster will use after its next rotation.
         """
         ...
 

@@ -1,4 +1,6 @@
-"""Manages the masking keys that wrap crypto users' keys for replication: one per key family (such as RSA) and rotation.
+"""Manages the *masking keys* in a PKCS #11 token, which wrap crypto users' keys for replication between HSM nodes.
+
+Each key family, such as RSA, has its own masking key, and gets a new one whenever the cluster's CA is rotated.
 
 A masking key's value can't be read, so the key is identified by a check value called the *witness*. The witness is the
 result of wrapping a constant key under the masking key. The masking key's CKA_ID holds the witness, followed by an HMAC

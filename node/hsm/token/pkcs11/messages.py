@@ -231,8 +231,8 @@ class WrapMaskingKey(Call, frozen=True):
 
     The response has each masking key encrypted under the RSA public key with this `modulus`.
 
-    The call is slow. Only the PKCS #11 security officer can mark the RSA key as trusted, so the worker process must
-    switch logins. That invalidates its object handles, and it must then read the label of every key again.
+    The request is slow, because the worker process must log in as the PKCS #11 security officer to mark the RSA key as
+    trusted for wrapping. Changing logins invalidates all object handles, so the worker must then find every key again.
     """
 
     seconds: ClassVar[float] = 300.0

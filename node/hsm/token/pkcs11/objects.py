@@ -3,7 +3,7 @@
 Anyone with the user PIN can add objects to the token. They could pass off a key that they know as the cluster's
 key-wrapping key, or as a custom key store's key. So the CKA_ID of each of the node's keys has two parts:
 
-    proof (28 bytes)   a nonce and the GCM tag of an empty message under the key; no other key can be found to match
+    proof (28 bytes)   a nonce and the GCM tag of an empty message under the key. Nobody can craft a key to match it
     mark (16 bytes)    an HMAC of the key's name and the proof, under a secret that only the node has
 
 An object is ignored unless both parts verify. This also excludes a key whose import was interrupted, which may have no
@@ -181,8 +181,8 @@ class OpenToken:
     def marked(self, label: str) -> Iterator[FoundKey]:
         """Yields the token's objects with this label that appear to have been stored by this node.
 
-        Their CKA_ID ends in an HMAC that only this node can compute. But an attacker could copy a whole CKA_ID to
-        another object, so the caller must still test each key against the key check value in its CKA_ID.
+        The node marks each key that it stores by setting CKA_ID to a key check value plus an HMAC. This method verifies
+        only the HMAC. The caller must verify the check value, because an attacker could copy a CKA_ID to another key.
 
         Cached objects come first. The token is rescanned only if the caller iterates past them.
         """
