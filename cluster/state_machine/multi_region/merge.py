@@ -143,11 +143,8 @@ def _merge_members_state(
 def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
     """Returns the multi-Region key, updated after another region has reported the same primary and current material.
 
-    If the report's sender is the previous primary, the change of primary now counts as acknowledged.
-
-    Two more updates apply if this region has all of the sender's key material. First, a newly created local replica
-    becomes usable. Second, a sender that was marked as lost counts as live again, so future rotations wait until the
-    sender has the new material.
+    Such a report can complete three things that were waiting for it: the creation of the local replica, a move of the
+    primary from the sender to this region, and the return of a sender that an operator had declared lost.
     """
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
