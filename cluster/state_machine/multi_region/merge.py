@@ -144,7 +144,7 @@ def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyRepor
     """Returns the multi-Region key, updated after another region has reported the same primary and current material.
 
     Such a report can complete three things that were waiting for it: the creation of the local replica, a move of the
-    primary from the sender to this region, and the return of a sender that an operator had declared lost.
+    primary from the sender to this region, and the return of a former primary that was replaced by force.
     """
     shared, region = shared_of(key), body.region
     has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
