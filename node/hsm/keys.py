@@ -167,21 +167,17 @@ class TenantKeys:
         return Use(next(iter(facts)), False, request.content, request.aad)
 
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
-        """Returns the versions of a key's material that may be used to encrypt.
+        """Returns the versions of a key's material that may be used to encrypt. Raises `HsmRefusal` if there are none.
 
-        Anybody who can decrypt an old backup can read the versions in it. `hsm rotate` therefore replaces the cluster's
-        key-wrapping keys, and keys then get new material. Once a key has a usable version from after the rotation, its
-        earlier versions only decrypt.
-
-        The internal key that encrypts KMIP objects protects newly created keys, so it never falls back to a version
-        from before the rotation.
-
-        Raises `HsmRefusal` if no version qualifies.
+        Keys get new material after `hsm rotate`, because anybody who can decrypt an older backup can read the old
+        material. Once a key's new material is ready for use, its older versions only decrypt.
         """
         if key == KMIP_KEY:
             self._sharing.check_may_create_keys()
         elif not (facts := released(facts, self._sharing.store.get)):
             raise HsmRefusal(HsmCode.NOT_READY, "this member has only material of the key that awaits a backup")
+        # The internal key that encrypts KMIP objects protects newly created keys, so it never falls back to material
+        # from before the rotation.
         generation = self._token.masking_generation if key == KMIP_KEY else max(map(masking_generation, facts.values()))
         current = {material: fact for material, fact in facts.items() if masking_generation(fact) >= generation}
         if not current:

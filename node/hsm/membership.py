@@ -233,12 +233,14 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.INVALID, f"the cluster has had {MEMBERS_EVER_MAX:,} members and can admit no more")
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
-        """Exports the cluster's masking (key-wrapping) key, encrypted for the joining member `node`.
+        """Exports the cluster's masking (key-wrapping) key, encrypted for the joining HSM node `node`.
 
-        Raises `HsmRefusal` if this member hasn't caught up from a peer since it started, unless `node` is its only
-        peer. A restarted member begins to serve once it has caught up from any one peer. If the join went ahead, that
-        peer could be the new, empty node. The member would then serve without the updates that it missed while down.
+        Raises `HsmRefusal` if `node` isn't waiting to join, or if this node must first catch up with its existing peers
+        after a restart.
         """
+        # A restarted member begins to serve once it has caught up from any one peer. After a join, that peer could be
+        # the new, empty node, and this member would serve without the updates that it missed while down. If `node` is
+        # the only peer, there is no other member to catch up from.
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
         known = self._sharing.members().get(node)

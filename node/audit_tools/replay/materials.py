@@ -1,10 +1,10 @@
-"""Works out which imported key material each audit record means, so that deletions can be repeated after a restore.
+"""Prepares audited deletions of imported key material, so that they can be repeated after a restore from a backup.
 
-Two cases need the key's history:
+In two cases, the deletion's own audit record isn't enough, and the key's other records are needed:
 
-- A record written at region version 2 may have no material id. It then means the key's first material.
-- A key was rotated after the backup, and then made unusable by deleting the new material. The restored key works
-  without that material, so it must be disabled instead.
+- Older records (region version 2) may omit the id of the material. They refer to the key's first material.
+- A key was rotated after the backup, and then made unusable by deleting the new material. The restored key still works
+  with its old material, so it must be disabled instead.
 """
 
 from collections import defaultdict
@@ -49,13 +49,9 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Returns the revocations to repeat after a restore for one audited write, given its key's history of imports.
+    """Returns one audited write's revocations, adjusted for any rotation of imported key material since the backup.
 
-    If the audit record is trusted, it is also added to `histories`.
-
-    Only one case changes a revocation. Suppose that after the backup a key was rotated to new imported material, and
-    then made unusable by deleting that material. The restored key works without the new material, so repeating the
-    deletion would do nothing. The deletion is therefore marked `ROTATED_TO`, which disables the key instead.
+    Call it for each write in time order. It tracks each key's imports and rotations in `histories`.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:
@@ -72,6 +68,8 @@ def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, 
         if history.has_unnamed:
             history.added.add(step.name)
     is_deletion = step.kind is Revocation.DELETE_KEY_MATERIAL and not step.is_undo
+    # The key was rotated after the backup, and deleting the new material made it unusable. The restored key works
+    # without that material, so repeating the deletion would do nothing. `ROTATED_TO` disables the key instead.
     if is_deletion and history.is_rotated and step.name not in ("", history.pending):
         return (step._replace(value=ROTATED_TO),)
     return entry.steps

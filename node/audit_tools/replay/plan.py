@@ -1,8 +1,9 @@
 """Decides which revocations in the audit trail to repeat after a restore from a backup.
 
-A revocation is repeated unless a later write has superseded it, as EnableKey supersedes DisableKey. By default, only
-audit records that are covered by a signature count, for both writes. If the records don't show the order of two writes,
-neither supersedes the other, which errs on the side of revoking too much.
+A revocation is repeated unless a later write has superseded it, as EnableKey supersedes DisableKey. If the audit
+records don't prove that the EnableKey came later, the plan errs on the side of disabling the key.
+
+Unsigned audit records could be forged. By default they are not repeated, and can't supersede a signed record.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -102,10 +103,10 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether to repeat this revocation only after the restored region's IAM users have been renamed again.
+        """Whether this revocation writes a key policy or trust policy, and so must wait for renames of IAM users.
 
-        A restore undoes the renames made since the backup, and a policy that names principals depends on them. For
-        example, a Deny on `user/alice` locks out whichever user has that name when the policy is written.
+        A restore undoes the renames made since the backup. Until they have been repeated, a Deny on `user/alice` could
+        lock out the wrong user.
         """
         return self.step.kind in WITH_PRINCIPALS
 
@@ -177,14 +178,13 @@ def plan_replay(
     accepts_unsigned: bool = False,
     root_manages: Collection[str] = (),
 ) -> list[Write]:
-    """Decides which revocations to repeat after a restore.
+    """Decides from the audit records which revocations to repeat after a restore from a backup.
 
-    Returns the audited writes in time order, each with its revocations as tasks. Only the audit records are read. So a
-    task with the status `TO_REPLAY` or `UNSIGNED` may already be in effect in the restored region, which the caller
-    must check.
+    Returns the audited writes in time order. Each write's `tasks` are its revocations. The restored region isn't
+    consulted, so the caller must check which of them are already in effect.
 
-    `ignored` lists the event ids of writes to skip. `root_manages` lists the ids of keys on which the account's root is
-    to be allowed to replace the key policy.
+    `ignored` has the event ids of writes to skip. `root_manages` has the ids of keys that the operator wants to protect
+    from a lockout, by letting the account's root replace their key policy.
     """
     writes = _writes_of(record for record in records if not _is_part_of_restore(record, restore_time))
     slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
@@ -249,10 +249,9 @@ def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
 
 
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
-    """Lists the KMS keys that this audited write may leave without an administrator after a restore from a backup.
+    """Returns the KMS keys to check for a lockout after a restore, because this audited write affected them.
 
-    Each key is returned as the target of a `Step`. The caller turns that into a check that the restored key's policy
-    still lets somebody administer it. Keys are listed even if the operator has chosen not to repeat the write.
+    A key is locked out if its policy lets nobody administer it. Each returned `Step` has a key's id as its `target`.
     """
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
@@ -261,18 +260,17 @@ def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
     policies = [step for step in steps if step.kind is Revocation.NARROW_KEY_POLICY]
     if policies and not write.is_ignored:
         return policies
+    # A key needs the check even if the operator has chosen not to repeat the write.
     changed = (step.target for step in steps if step in policies or step.kind is Revocation.SET_TAG)
     return [Step(Revocation.NARROW_KEY_POLICY, key_id) for key_id in changed]
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:
-    """Completes the replayed revocations that refer to a managed policy or group created after the restored backup.
+    """Fills in the policy documents for revocations that refer to a managed policy or group created after the backup.
 
-    The restored region lacks such policies and groups, so their content is taken from the other audited writes:
-
-    - A task that copies a policy's Deny statements, or makes it a permissions boundary, gets the policy's document.
-    - A user who joined a new group gets one task per policy of that group, which copies its Deny statements to the
-      user.
+    The restored region lacks those policies and groups, so the documents are taken from other audited writes. For
+    example, a user lost access by joining a new group whose policy has a Deny. A task is then added that puts the Deny
+    directly on the user. The tasks of `writes` are updated in place.
     """
     tasks = [task for write in writes for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]
     trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]
@@ -281,6 +279,7 @@ def _link_tasks(writes: Sequence[Write]) -> None:
     for task in tasks:
         step = task.step
         task.is_dependent = step.kind in _DEPENDENT and task.status is Status.TO_REPLAY
+        # Copying a policy's Deny statements, or making it a permissions boundary, needs the policy's document.
         if step.kind in (Revocation.COPY_POLICY_DENIALS, Revocation.SET_BOUNDARY) and step.name in documents:
             task.step = step._replace(value=documents[step.name])
         is_attached = step.kind is Revocation.COPY_POLICY_DENIALS and step.target.startswith("group/")
@@ -290,6 +289,7 @@ def _link_tasks(writes: Sequence[Write]) -> None:
     new_groups = {f"{BY_ID}{group.get('groupId')}" for group in created if isinstance(group, dict)}
     for write in writes:
         for joining in [task for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]:
+            # A user who joined a new group gets one task for each policy of that group.
             if joining.step.kind is Revocation.COPY_GROUP_DENIALS and joining.step.name in new_groups:
                 write.tasks += (
                     _inherited(joining, task) for task in of_groups.get((joining.step.account, joining.step.name), ())
@@ -378,11 +378,11 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
 
 
 def _keep_one(tasks: Sequence[Task]) -> None:
-    """Picks one of several conflicting writes to repeat after a restore, if the audit trail doesn't prove their order.
+    """Picks one of several conflicting writes to repeat after a restore, and marks the others as superseded.
 
-    A CancelKeyDeletion wins, so that no key is destroyed. Otherwise the write that probably came last wins. The other
-    tasks are marked as superseded.
+    It is used when the audit trail doesn't prove which write came last. `tasks` must be in their most likely order.
     """
+    # A CancelKeyDeletion wins, so that no key is destroyed. Otherwise the write that probably came last wins.
     kept = next((task for task in tasks if task.step.kind is Revocation.CANCEL_KEY_DELETION), tasks[-1])
     for task in tasks:
         if task is not kept:

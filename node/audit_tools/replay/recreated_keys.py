@@ -1,9 +1,10 @@
-"""Handles, after a restore, replica keys that were deleted and then created again with the same id since the backup.
+"""Handles a special case of a restore: since the backup, a replica key was deleted and then replicated again.
 
-The restore brings back the old replica. Both replicas have the same key material, which is still needed, so the
-deletion must not be repeated. But the old replica also has grants and aliases that the deletion had revoked, and no
-audit record lists those. So the replay cancels the deletion, applies the new replica's policy and tags, and leaves the
-key disabled.
+The restore brings back the old replica, which has the same id and key material as the new one. That material is still
+needed, so the deletion isn't repeated. Instead the old replica gets the new one's policy and tags.
+
+The key is left disabled for the operator to review, because the old replica's grants and aliases are back too. They
+can't be removed automatically, since the deletion's audit record doesn't name them.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,8 @@
 """Makes a revocation that is repeated after a restore apply to the right user, role or group, despite renames.
 
-The revocation identifies its target by unique id where possible. From region version 4 on, an audit record gives the id
-for each name. Older records give it only when an identity is created or renamed, so this module follows those events to
-find out who had a name at each time. If that remains ambiguous, the write is reported for the operator to handle.
+Names can pass from one identity to another, so this module replaces them with IAM unique ids. Newer audit records (from
+region version 4 on) include those ids. For older records, the module follows the audited creations and renames to find
+out who had the name at the time. If it can't tell, the operator must handle the revocation manually.
 """
 
 import re
@@ -146,9 +146,9 @@ class _History:
             self._taken.add(new)
 
     def _holder(self, name: _Name) -> _Entity:
-        """Returns the user, role or group that had this name at the current point of the audit trail.
+        """Returns the IAM user, role or group that has this name, according to the audit records processed so far.
 
-        If the last known holder was renamed, and no trusted record shows who took the name, the result matches nobody.
+        If a rename freed the name and nobody is known to have taken it, returns a placeholder that matches no identity.
         """
         if name in self._current:
             return self._current[name]
@@ -156,10 +156,10 @@ class _History:
         return _Entity(_NO_ID) if name in self._renamed else self._give(name, _Entity())
 
     def _only_holder(self, name: _Name) -> _Entity | None:
-        """Returns the user, role or group with this name, or None if renames have given the name to several of them.
+        """Returns the IAM user, role or group with this name, or None if several have had the name because of renames.
 
-        It is used for an audit record that may come from either the original region or the restored one. A restore
-        undoes renames, so the name could mean a different identity in each.
+        Use it if an audit record could come from either the original region or its restored copy. A restore undoes
+        recent renames, so the same name could mean a different identity in each region.
         """
         if name not in self._renamed:
             return self._holder(name)
@@ -183,9 +183,9 @@ class _History:
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
         """Whether a revocation that is repeated after a restore can identify this user, role or group unambiguously.
 
-        The result is false only for an undeleted user whose unique id is unknown, and whose name is the new name in
-        some rename. The revocation would have to identify the user by name, and once the rename has been repeated too,
-        that name may belong to another user.
+        For example, a revocation is for the user `ann`, whose unique id is unknown, and the audit trail also renames
+        `bob` to `ann`. Once that rename has been repeated, the name could select the wrong user, so the result is
+        false.
         """
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
@@ -213,13 +213,14 @@ class _History:
         return step
 
     def _principal(self, entities: dict[_Name, _Entity], arn: str) -> str:
-        """Returns an ARN from an audited policy, followed by the unique id of the user or role that had it at the time.
+        """Appends to a principal's ARN the unique id of the user or role that it meant when the policy was written.
 
-        If the id is unknown, the ARN is returned alone. But if that principal has been deleted, it gets an id that
-        matches nobody, so that the policy can't apply to a later principal of the same name.
+        This keeps a policy that is reapplied after a restore from matching another principal of the same name. If the
+        principal still exists but its id is unknown, the ARN is returned unchanged.
         """
         name = _name_in(arn)
         entity = _Entity() if name is None else entities[name]
+        # A deleted principal whose id is unknown gets an id that matches nobody.
         unique_id = entity.unique_id or (_NO_ID if entity.is_deleted else "")
         return arn + WITH_ID + unique_id if unique_id else arn
 

@@ -11,10 +11,12 @@ from keycluster.node.audit_tools.replay.plan import Task
 
 
 def in_rounds(tasks: Sequence[Task]) -> Iterator[list[Task]]:
-    """Splits the revocations to repeat after a restore into batches (rounds), and yields them in execution order.
+    """Yields the revocations to repeat after a restore, in batches that must run one after another.
 
-    The tasks within a batch can run concurrently. The caller must first send each task to the region as a dry run. That
-    fills in `task.resource` with each IAM user's current name, which is needed to order renames.
+    The tasks within a batch can run concurrently.
+
+    Renames of IAM users can be ordered only if each user's current name is known. So the caller must first send every
+    task as a dry run, which stores the user's ARN in `task.resource`.
     """
     for phase in sorted({task.phase for task in tasks}):
         due = [task for task in tasks if task.phase == phase]

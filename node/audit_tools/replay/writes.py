@@ -72,10 +72,10 @@ class Moment(NamedTuple):
     """Whether the write's clock period (era) claims to have begun after the present restore."""
 
     def may_precede(self, earlier: "Moment") -> bool:
-        """Whether this write may have happened before the write `earlier`, although it sorts after it.
+        """Whether this audited write may really have happened before the write `earlier`, despite sorting after it.
 
-        A restored region's writes sort after all of the original region's. But the original may have kept running, so
-        some of its writes can be the later ones.
+        That is possible if a region kept running after a copy of it was restored from a backup. All of the copy's
+        writes sort after the original's, even though the two ran at the same time.
         """
         return self.timeline != earlier.timeline and (self.time <= earlier.time or self.is_era_ahead)
 
@@ -90,11 +90,12 @@ class Moment(NamedTuple):
         return bool(self.writer) and self.writer == other.writer and self.number > other.number
 
     def is_from(self, restore_time: datetime) -> bool:
-        """Whether this audited write may have been made by the region that was restored at `restore_time`.
+        """Whether this audited write may come from the restored region, rather than from the original one.
 
-        The original region and the restored one can write to the same audit trail. Records in the format of release
-        0.3.0 or earlier don't say which of the two wrote them, so they count if their time is `restore_time` or later.
+        Both regions can write to the same audit trail. If the record doesn't show which of them wrote it, the result is
+        true if its timestamp is `restore_time` or later.
         """
+        # Records in the format of release 0.3.0 or earlier have no era, so only their time can be used.
         return self.era == OWN_ERA or (self.era == 0 and not self.is_foreign and self.time >= restore_time)
 
 
@@ -120,12 +121,12 @@ def read_writes(
 ) -> Iterator[WriteRecord]:
     """Yields the audit records of successful writes from the time `since` on. One write may have several records.
 
-    `coverage` is the result of verifying the audit trail. Only the files that it lists as verified or unsigned are
-    read.
+    `coverage` is the result of checking the audit trail's signatures. A file is read only if it is in
+    `coverage.verified` or `coverage.unsigned`.
 
-    Each restore or clock correction starts a new numbered period, called an era. Eras order the records where
-    timestamps can't. `era` is the era in which the backup was taken, and `restored_era` is the era of the restored
-    region.
+    Timestamps alone can't order the records, because a restore or a clock correction can set the region's time back.
+    Each of those events therefore gives the region a new *era* number. Pass the backup's number as `era`, and the
+    restored region's as `restored_era`.
     """
     unsigned = set(coverage.unsigned)
 
@@ -142,11 +143,10 @@ def read_writes(
 
 
 def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
-    """Yields the audit records, annotated so that they can be ordered across restores and clock corrections.
+    """Yields the audit records with their sort key, `moment`, adjusted for restores and clock corrections.
 
-    Each restore or correction begins a new numbered period, an *era*, and timestamps are comparable only within one. A
-    record's `moment` gets its era, counted from the backup's, and the number of restores since the backup. Records from
-    the restored region itself (`restored_era`) get the special era `OWN_ERA`.
+    Either event can set the region's time back, and so begins a new numbered period, an *era*. Records sort by era
+    first, and then by timestamp. The records that the restored region wrote itself, in `restored_era`, sort last.
     """
     eras = {record.event.chain.era for record in records} - {restored_era}
     restores = sorted(era for era in eras if era > backup_era and follows_restore(era))

@@ -1,14 +1,10 @@
-"""Manages crypto users, the HSM accounts as which applications log in, and their connections.
+"""Manages crypto users, the HSM accounts that applications log in to, and their connections.
 
-Passwords and lockouts work as for `kmsuser`, the account that KMS uses (`users.py`). But any number of clients may be
-logged in as one crypto user. Each client certificate names one user, so an application can't guess another user's
-password or trigger its lockout.
+Passwords and lockouts work as for `kmsuser`, the account that KMS uses (`users.py`), but many clients may be logged in
+as one crypto user.
 
-A client certificate works only if the cluster has a record of it. The CA's signature isn't enough, because the CA signs
-offline: such a certificate would bypass M-of-N approval, and the administrator could neither list nor revoke it.
-
-To change a password, a client must have proved that it knows the current one. The HSM node first fetches all
-acknowledged updates from its peers. Otherwise a session on a lagging node could restore a replaced password.
+An application needs a client certificate as well as the password. The certificate is valid for only one user, so the
+application can't try out another user's passwords or lock that user out.
 """
 
 from collections import Counter
@@ -110,6 +106,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
         store, serial = self._sharing.store, client.serial.encode()
         if store.get(FactKind.REVOCATION, SERIAL_PREFIX + serial) is not None:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked these credentials", is_revoked=True)
+        # The CA's signature isn't enough, because the CA can sign offline. A certificate that the cluster has no record
+        # of would bypass M-of-N approval, and the officer could neither list nor revoke it.
         recorded = store.get(FactKind.OBJECT, RECORD_PREFIX + serial)
         if recorded is None or recorded.content != client.certificate:  # Not final: this member may lag.
             text = "the cluster has no record of these credentials: `keycluster hsm user credentials` issues new ones"
@@ -134,6 +132,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
     # Password changes.
 
     async def _authorise_change(self, client: ClientSession) -> None:
+        # The client must have logged in with the current password. Fetch the peers' updates before checking that, or a
+        # session on a lagging node could restore a password that has been replaced.
         await self._others.require_current("the password wasn't changed")
         self.check(client)
         if client.password != self._existing(client.user).password:

@@ -306,9 +306,8 @@ class ApplicationKeys:
     ) -> ObjectInfo:
         """Creates a key or other object: stores it in two AZs, and then makes it visible to clients.
 
-        If either step fails, the object is deleted again, unless it has CKA_DESTROYABLE false and its owner still
-        exists. Such an object may be in use, because the client may have retried and finished creating it at another
-        HSM node.
+        If either step fails, this method tries to delete the object, but normally leaves one that has CKA_DESTROYABLE
+        false.
         """
         await self._masking.require()
         label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
@@ -325,6 +324,8 @@ class ApplicationKeys:
                 await self._store(FactKind.APPLICATION_OBJECT, name, content)
                 return await self._complete(account, name, attributes)
             except (HsmRefusal, TokenError, trio.Cancelled):
+                # An object with CKA_DESTROYABLE false is kept while its owner exists. It may be in use, because the
+                # client may have retried and finished creating it at another HSM node.
                 if is_destroyable(attributes) or self._is_deleted(account):
                     with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal):
                         await self._delete_all([name])
@@ -457,19 +458,19 @@ class ApplicationKeys:
         return record
 
     async def _confirm_restriction(self, account: Account, proposal: Fact, attributes: Attributes) -> Spread:
-        """Ensures that all members enforce `proposal`, an update that adds a restriction such as CKA_MODIFIABLE false.
+        """Ensures that all HSM nodes enforce a new restriction on an object, such as CKA_MODIFIABLE false.
 
-        Raises `HsmRefusal` if a member is unreachable, or a concurrent update has replaced the restriction.
-
-        1. Send `proposal` to all members. From then on they reject updates that lack the restriction.
-        2. Send the attributes again, as a barrier. A member may still be writing a conflicting update that it accepted
-           earlier, and acknowledges this second write only after that one.
-        3. Fetch all members' updates, and check that the restriction has survived.
+        `proposal` is the update that adds the restriction. Raises `HsmRefusal` if a node is unreachable, or if a
+        concurrent update has overwritten the restriction.
         """
         name = proposal.name
+        # Once a member has the proposal, it rejects updates that lack the restriction.
         _require_everywhere((await self._others.spread(proposal)).missing)
+        # Send the attributes again, as a barrier. A member may still be writing a conflicting update that it accepted
+        # earlier, and finishes that write before it acknowledges this one.
         delivered = await self._store_attributes(name, attributes, proposal.version + Stage.DELIVERED)
         _require_everywhere((await self._others.spread(delivered)).missing)
+        # Any conflicting update is stored by now. Fetch all updates, and check that the restriction has survived.
         peers = self._sharing.others().keys()
         _require_everywhere(sorted(peers - await self._others.catch_up_with(peers)))
         if not protections(attributes) <= protections(self.visible(account, name).attributes):

@@ -17,8 +17,8 @@ STAGES: Final = 4
 class Stage(IntEnum):
     """The progress of replicating a new restriction on an object, such as CKA_MODIFIABLE false, to all HSM nodes.
 
-    The stage has no field of its own. To advance it, a node writes the same attributes again, with the new stage in the
-    lowest bits of their version number.
+    The stage is stored in the lowest bits of the version number of the object's attributes. A node advances the stage
+    by writing the same attributes again with a higher version.
     """
 
     PROPOSED = 0
@@ -38,16 +38,15 @@ def is_confirmed(version: int) -> bool:
 
 
 def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
-    """Returns the version number for an update of an object's attributes.
+    """Returns the version number for the next update of an HSM object's attributes.
 
-    Among concurrent updates the highest number wins, which is normally the one with the latest time, `now_ms`. With
-    `is_stepping`, a large constant is added, so that the update also beats later concurrent ones. Pass it for an update
-    that must not be lost, such as setting CKA_DESTROYABLE to false.
-
-    The number's lowest bits hold `stage`, which says whether such an update has reached every HSM node.
+    If HSM nodes update an object concurrently, the highest version wins. Versions are based on the time, `now_ms`, so
+    the later update normally wins. Set `is_stepping` for an update that must also beat later concurrent ones, such as
+    setting CKA_DESTROYABLE to false.
     """
     steps, time = divmod(version, RESTRICTION_STEP)
     time = max(now_ms, time + STAGES)
+    # The lowest bits hold `stage`, which says whether the object's newest restriction has reached every HSM node.
     return (steps + is_stepping) * RESTRICTION_STEP + time - time % STAGES + stage
 
 

@@ -1,23 +1,14 @@
 """Chooses the PKCS #11 labels and ids that a user (the recipient) sees on keys that other users have shared.
 
 Programs select a key by label or id, or take the first key that they find. Any user can share a key, so sharing must
-not change which key the recipient's programs select. In these rules, a *share* is one key shared with one recipient,
-and the share's *names* are its labels and id:
+not change which key the recipient's programs select. These rules ensure that, and apply to ids as well as labels:
 
-- A share's names are chosen at the time of sharing. If the recipient already sees the key's label or id on another
-  object, the key's unique internal name is shown instead.
-- Two HSM nodes could concurrently give two shares the same name. So a new share starts as *provisional*, and loses
-  every clash. Its node stores the names durably, fetches its peers' updates, and then confirms the names that no other
-  share has (`confirmed_names`). Both nodes store before they fetch, so at least one sees the other's share, and no name
-  is confirmed twice.
-- The key's owner can't hide a share's name and show it again: it is visible until the object is deleted or unshared.
-- If the recipient later creates an object with a share's name, the share permanently loses it (`names_to_record`).
-- A shared key's certificate gets the key's id. It also gets the key's label, unless the share has recorded a separate
-  label for that certificate.
-- Shared objects are listed after the recipient's own, in the order in which they became visible.
+- A search returns the recipient's own objects first, and then shared objects in the order in which they were shared.
+- If the recipient already sees a newly shared key's label on another object, the key gets a unique substitute label.
+- If the recipient later gives that label to an object of its own, the shared key also gets a substitute, permanently.
+- The key's owner can't change or hide the label that the recipient sees, except by deleting or unsharing the key.
 
-Shares created by release 0.3.0 have no recorded names. Such a share is ranked by the time of the last change to the
-object's attributes, so the owner can't gain precedence by relabelling an old key.
+A key's certificates are shared along with it, and are shown with the key's id.
 """
 
 from collections import defaultdict
@@ -125,6 +116,9 @@ def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes
         if stored.id and stored.id == attributes.id
     )
     wanted = SharedNames(now, attributes.label, attributes.id, _public_label(attributes), certificates)
+    # Two HSM nodes could concurrently give two shared keys the same label or id. So the choice starts as provisional,
+    # and loses every clash. The caller stores it durably, fetches its peers' updates, and then calls `confirmed_names`.
+    # Both nodes store before they fetch, so at least one sees the other's choice, and no value is confirmed twice.
     return _free_names(objects, recipient, name, wanted, since=PROVISIONAL + now)
 
 
@@ -181,11 +175,11 @@ def _free_names(
 def names_to_record(
     objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
 ) -> dict[bytes, SharedNames]:
-    """Returns the labels and ids that the user `recipient` sees on shared keys, if they have yet to be stored.
+    """Returns the PKCS #11 labels and ids that `recipient` sees on shared keys, where they differ from the stored ones.
 
-    For example, a shared key is labelled `tls`, and `recipient` creates its own key `tls`. The shared key is then shown
-    under a substitute label, which the caller must store. Otherwise, if `recipient` deleted or relabelled its own key,
-    `tls` would select the other user's key again.
+    The caller stores them to make them permanent. For example, a shared key is labelled `tls`, and the user `recipient`
+    creates its own key `tls`. The shared key is then shown under a substitute label. If the substitute weren't stored
+    and the user deleted its own key, `tls` would select the shared key again.
     """
     certificates = defaultdict(list)
     for name, (key, attributes, since) in view.items():
@@ -263,19 +257,16 @@ def _recipients_attributes(offer: _Offer, shown_key: Attributes | None, claims: 
 
 
 def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
-    """Returns the attributes of a shared key or certificate, as shown to the user that it is shared with.
+    """Returns a copy of a shared object's PKCS #11 attributes, with the label and id that the receiving user sees.
 
-    The result is a copy of the owner's attributes (`stored`), with the PKCS #11 label and id replaced by `label` and
-    `id_`. The owner's labels and ids are also removed from the additional attributes in `stored.extra`, because the
-    client library would otherwise show them.
-
-    For a key pair, `public_label` is the label of the public key. The receiving user sees the public key even if the
-    owner has destroyed its own public key object.
+    `stored` has the owner's attributes. For a key pair, `public_label` is the label to show on the public key.
     """
     extra = read_extra(stored)
+    # The recipient sees the public key even if the owner has destroyed its own public key object.
     public_key = _without_names(extra.public_key or {})
     if public_label is not None:
         public_key[int(CKA.LABEL)] = public_label
+    # Remove the owner's labels and ids from the extra attributes too, or the client library would show them.
     cleaned = replace(extra, attributes=_without_names(extra.attributes), public_key=public_key)
     return Attributes(label, id_, stored.extra if cleaned == extra else msgpack.encode(cleaned))
 
@@ -291,6 +282,8 @@ def _offers(objects: ApplicationObjects, recipient: Account) -> list[_Offer]:
         stored = objects.by_name[name]
         content, attributes = stored.content, stored.attributes
         if content and attributes and stored.is_shared_with(recipient) and not read_extra(attributes).is_session_key:
+            # Release 0.3.0 recorded no labels or ids when it shared a key. Such a key counts as shared no earlier than
+            # the last update of its attributes, so that the owner can't gain precedence by relabelling an old key.
             since = max(objects.share_version(name, recipient.name), objects.attributes_version(name))
             if names := stored.shares[recipient.name].names:
                 since, attributes = names.since, _with_names(attributes, names.label, names.id, names.public_label)
@@ -314,6 +307,7 @@ def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: l
         names = stored.shares[recipient.name].names
         if stored.attributes and stored.attributes.id:  # A certificate without an id belongs to no key.
             by_id.setdefault(stored.attributes.id, (key, names is None))
+        # A certificate is shown with its key's label, unless the share has recorded a separate label for it.
         for each in names.certificates if names else ():
             if each.name in certificates:
                 content, attributes = certificates.pop(each.name)

@@ -144,10 +144,10 @@ class AutomaticBackups:
         )
 
     def _current(self) -> _Series:
-        """Returns the progress of this HSM node's automatic backups, after resetting it if their settings have changed.
+        """Refreshes and returns the status of this HSM node's automatic backups.
 
-        If the backups are failing, or the store hasn't passed a check for `LATE_S`, the stored backups may be gone.
-        This call then stops counting the keys in them as backed up.
+        The status starts afresh whenever the backup settings change. While backups are failing or a check of the backup
+        store is overdue, this call also stops counting the keys in automatic backups as backed up.
         """
         if (record := self._state.store.get(FactKind.OBJECT, SETTING)) != self._series.record:
             self._series = _Series(record)
@@ -155,6 +155,7 @@ class AutomaticBackups:
         if not series.trouble and trio.current_time() - series.passed_at > LATE_S:
             series.trouble = f"no check of the store has finished for {LATE_S:.0f} s"
         if series.trouble:
+            # The stored backups may be gone.
             self.snapshots.coverage.stored = BackupContents()
         return series
 

@@ -172,14 +172,12 @@ class QuorumGate:
         return tuple(quorum for quorum in quorums if quorum.threshold)
 
     def _has_no_effect(self, record: Fact) -> bool:
-        """Whether a membership record would change nothing, and can therefore be accepted without M-of-N approval.
-
-        That is so if this HSM node stores the identical record, or if the record removes this node and it is already
-        removed. A merely outdated record still needs approval: this node would forward it, and a lagging peer might
-        apply it.
-        """
+        """Whether a membership record would change nothing, and can therefore be accepted without M-of-N approval."""
+        # The record must be identical. An outdated one still needs approval: this node would forward it, and a lagging
+        # peer might apply it.
         if record == self._state.store.get(record.kind, record.name):
             return True
+        # Removing this node a second time changes nothing, unless it is only suspended and so still has its keys.
         is_own = record.name == self._state.me.node.encode()
         is_erased = self._state.is_removed and not self._state.is_suspended
         return is_own and is_erased and content_of(record, MemberFact).is_removed

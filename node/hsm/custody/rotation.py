@@ -104,13 +104,12 @@ class RotationCommands:
         return Done()
 
     async def _check_removals(self, present: Collection[NodeId]) -> None:
-        """Raises `HsmRefusal` if a CA rotation has accidentally brought a removed HSM node back into the cluster.
+        """Raises `HsmRefusal` if a CA rotation may have brought a removed HSM node back into the cluster.
 
-        A rotation installs a list of nodes that was signed in advance. A node removed after the signing is still on
-        that list, and would receive the cluster's new key-wrapping keys.
+        A rotation installs a member list that was signed in advance. A node removed after the signing is still on that
+        list, and would receive the cluster's new key-wrapping keys.
 
-        `present` lists the nodes that took part in the rotation. Any of them could know of such a removal, so the check
-        also fails if one is unreachable or lacks the new CA.
+        `present` names the nodes that took part in the rotation. All of them must respond and have the new CA.
         """
         state = self._state
         peers = await self._others.ask(ReadRotation(), RotationState)
@@ -121,6 +120,7 @@ class RotationCommands:
             if holder not in present:  # The retired CA may have sent it there.
                 text += f" or, if you never did, stop {holder} until the rotation is complete"
             raise HsmRefusal(HsmCode.NOT_READY, text)
+        # Any one of these nodes could be the only one that knows of a removal.
         if silent := sorted(set(present) - undone.keys()):
             raise HsmRefusal(HsmCode.NOT_READY, f"{', '.join(silent)} can't be reached, or lacks the new CA")
 

@@ -1,11 +1,10 @@
-"""Access control for KMIP clients, and the HSM officer's commands that block clients and revoke certificates.
+"""Access control for KMIP clients, and the HSM administrator's commands that block clients and revoke certificates.
 
-The officer blocks a client ("shuts it out") by deleting the user with the client's name. That also revokes all the
-client's existing certificates. If the client is unblocked later, only certificates issued since then work.
+The administrator blocks a client by deleting the HSM user of the same name. That also revokes the client's existing
+certificates, so the client needs a new one if it is ever unblocked.
 
-HSM nodes on an old release (link protocol version 1) enforce the block, but don't understand revocations. While the
-cluster has such a node, the revocation is postponed. The client must stay blocked until the revocation is stored, or
-the old certificates would work again.
+Old releases can block a client, but can't revoke certificates. While any HSM node runs such a release, the revocation
+is postponed and the client can't be unblocked, because its old certificates would work again.
 """
 
 from contextlib import suppress
@@ -87,6 +86,7 @@ class ClientAccess:
     async def delete_user(self, name: str, *, officer: ClientSession) -> Spread:
         """Deletes a user, or blocks a KMIP client and revokes its certificates."""
         missing = set((await self._users.delete(name)).missing)
+        # Members with version 1 of the link protocol enforce the block, but don't understand revocations.
         if name.startswith(KMIP_CLIENT) and not await self._upgrade_advice():
             # Rule H2: the officer's clock dates certificates, so it must date their revocation too. If it is fast, one
             # that was issued offline would otherwise count as later. Each command issues the officer's own certificate.

@@ -61,21 +61,20 @@ class KmipHost:
         return await self._helpers.compute(work)
 
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
-        """Encrypts data in the HSM's token, under the internal key that protects all stored KMIP objects.
+        """Encrypts data under the HSM's internal key that protects all stored KMIP objects.
 
-        If that key doesn't exist yet or can no longer encrypt, this method generates new material for it and retries.
-        Nobody else could fix that: no HSM user has access to the key, and KMIP clients can't choose another.
-
-        Material stops encrypting when the cluster's key-wrapping keys are rotated, or when its quota of AES-GCM
-        encryptions runs out. The quota is divided among the HSM nodes, so part of it is lost with each lost node.
+        If that key doesn't exist yet or can no longer encrypt, new key material is generated automatically.
         """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))
         except HsmRefusal as refusal:
+            # Material stops encrypting when the cluster's masking keys are rotated, or when its quota of AES-GCM
+            # encryptions runs out. The quota is divided among the HSM nodes, so each lost node takes part of it along.
             is_exhausted = refusal.code is HsmCode.KEY_EXHAUSTED
             if not is_exhausted and refusal.code is not HsmCode.KEY_NOT_FOUND:
                 raise
         try:
+            # Nobody else could do this: no HSM user has access to the key, and KMIP clients can't choose another.
             await self._keys.make(MakeKey(KMIP_KEY), b"", is_additional=is_exhausted)
         except TokenError as error:
             raise refusal_of(error) from None

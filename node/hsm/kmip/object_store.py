@@ -83,10 +83,10 @@ class ManagedObjectStore:
         await self._shared.create(objects)
 
     async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
-        """Sends an already revoked or destroyed KMIP object to the other HSM nodes again, so that its state is durable.
+        """Replicates a revoked or destroyed KMIP object, and raises `HsmRefusal` if too few HSM nodes store it.
 
-        `weight` says which operation the client is requesting: Revoke or Destroy. Returns True if the same operation
-        failed here earlier because too few nodes stored it, and this call has completed it.
+        This lets a client retry a Revoke or Destroy that took effect on this node but failed to replicate. `weight`
+        identifies the client's operation. Returns True if the request was such a retry, and has now succeeded.
         """
         return await self._shared.confirm(kept.uid, weight)
 

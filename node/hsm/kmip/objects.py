@@ -121,12 +121,13 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, max(now_s, self.changed_s)) else State.PRE_ACTIVE
 
     def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
-        """Returns a copy of the object with new attributes, and with `now_s` as its Last Change Date.
+        """Returns a copy of the KMIP object with new attributes, and with `now_s` as its Last Change Date.
 
-        There is one exception: for an object that has been activated, the Last Change Date never moves to before the
-        Activation Date. Having changed at or after its Activation Date is the evidence that an object was activated,
-        whatever the local clock says. An update on a node with a slow clock must not make it Pre-Active again.
+        If the object has been activated, the Last Change Date is never set earlier than the Activation Date.
         """
+        # A change at or after the Activation Date is the evidence that an object was activated, whatever the local
+        # clock says. An update on a node with a slow clock must not erase that evidence, and make the object Pre-Active
+        # again.
         if (activated_s := self.number(Name.ACTIVATION_DATE)) is not None and activated_s <= self.changed_s:
             now_s = max(now_s, activated_s)
         return msgspec.structs.replace(self, attributes=attributes, changed_s=now_s)

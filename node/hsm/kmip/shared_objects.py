@@ -1,16 +1,12 @@
 """Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/state/replicated_state.py`).
 
-Any member can write an object, and the record with the highest version wins. Deactivation, compromise and destruction
-raise the version by increasingly large steps, so the more severe of two concurrent updates wins. Restrictions
-(Sensitive, Extractable and the dates that end a key's use) also get separate records, so they survive whichever update
-wins (`state/restriction_records.py`).
+Any HSM node can update an object. If updates conflict, the more severe one wins: destruction beats compromise, which
+beats deactivation, which beats an ordinary update. Restrictions, such as making a key non-extractable, survive even if
+their update loses, because they are also stored separately (`state/restriction_records.py`).
 
-A write takes two round trips. The first is a test write in another AZ, so that a member that is down, hung or out of
-space fails the request before anything has changed. The second replicates the object. If that fails, a new object stays
-withheld (hidden from clients) until another AZ receives it.
-
-Revocation and destruction skip the test write. They always take effect on this member, and report success once enough
-members have stored them (`state/durability.py`).
+Creating or updating an object requires a node in a second AZ, and clients don't see a new object until that AZ has it.
+Revoke and Destroy take effect locally even without a second AZ, but report success only once enough nodes have stored
+them (`state/durability.py`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -143,13 +139,13 @@ class SharedObjects:
             raise _too_few_copies()
 
     async def confirm(self, uid: str, weight: VersionStep) -> bool:
-        """Sends an already revoked or destroyed KMIP object to the other HSM nodes again, so that its state is durable.
+        """Replicates a revoked or destroyed KMIP object, and raises `HsmRefusal` if too few HSM nodes store it.
 
-        Call this before telling a client that the object is already revoked or destroyed. Raises `HsmRefusal` if too
-        few nodes store it.
+        A Revoke or Destroy takes effect on this node even if its replication fails. So call this before telling a
+        client that the object is already revoked or destroyed.
 
-        `weight` says which operation the client is requesting: Revoke or Destroy. Returns True if the same operation
-        failed here earlier because too few nodes stored it, and this call has completed it.
+        `weight` identifies the client's operation. Returns True if this node had applied that operation but had yet to
+        finish replicating it. The client should then get a success response.
         """
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None
@@ -188,6 +184,8 @@ class SharedObjects:
 
     async def _say(self, uid: str, version: int, content: bytes, weight: VersionStep) -> None:
         name, sharing = _name(uid), self._sharing
+        # Make a test write in another AZ first. If the members there are down, hung or out of space, the request then
+        # fails before anything has changed. Revoke and Destroy skip the test, so that they always take effect here.
         if weight is VersionStep.CHANGE:
             await self.probe()
         known = sharing.store.get(FactKind.OBJECT, name)

@@ -119,20 +119,17 @@ async def join_cluster(
 
 
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
-    """Stops a new HSM node from joining, with `OfficerFailed`, while an interrupted CA rotation may still take effect.
+    """Raises `OfficerFailed` if an interrupted CA rotation may still take effect. Call this before adding an HSM node.
 
-    The rotation would install a member list from before the join, and so drop the new node. After an interrupted
-    rotation, a join therefore requires that all members respond, and that each node to which the rotation request was
-    sent has been removed.
-
-    This check runs in the administrator's client, because some members may not know of the rotation and would accept
-    the join.
+    The rotation would install a member list from before the join, and so drop the new node. The administrator's client
+    has to make this check, because a member that hasn't heard of the rotation would accept the join.
     """
     if officer.tenant.proposed is None:
         return
     asked = {each.member for each in officer.tenant.proposed.attempts}
     statuses = await officer.ask_living(read_status)
     listed = {each.node for status in statuses.received.values() for each in status.members if not each.is_removed}
+    # The rotation is ruled out only if all members respond, and every node that was asked to rotate has been removed.
     if statuses.missing or asked & listed:
         raise OfficerFailed(
             "an interrupted rotation may still take effect, and would erase a new member with its updates: first "

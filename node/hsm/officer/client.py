@@ -248,12 +248,11 @@ class Officer:
     ) -> None:
         """Collects and submits M-of-N approvals for a command that sends one request to each of several HSM nodes.
 
-        Each responding node issues a challenge, and the officers sign all challenges together. Nothing happens if no
-        node requires approval. Raises `ApprovalFailed`.
+        Each node that requires approval issues a challenge, and the officers sign all challenges together. Unreachable
+        nodes are skipped. Raises `ApprovalFailed`.
 
-        `untrusted` names a node that may be compromised. So that it can't block the command with a bogus challenge, its
-        challenge is ignored except in two cases. The first is that the challenge has the expected M-of-N setting,
-        `quorum`. The second is that another node's challenge has the same setting and roughly the same expiry.
+        `untrusted` names a node that may be compromised, and so must not be able to block the command. It is skipped if
+        its challenge looks bogus. `quorum` is the M-of-N setting that its challenge is expected to state.
         """
         challenges: dict[HsmMember, Challenge] = {}
 
@@ -268,6 +267,8 @@ class Officer:
                 nursery.start_soon(fetch, member)
         if untrusted is not None and (own := challenges.pop(untrusted, None)) is not None:
             alike = (each for each in challenges.values() if each.quorums == own.quorums)
+            # The challenge is plausible if it has the expected M-of-N setting, or if another node's challenge has the
+            # same setting and roughly the same expiry.
             if own.quorums == (quorum,) or any(
                 abs(each.expires_s - own.expires_s) <= EXPIRY_DIFFERENCE_S_MAX for each in alike
             ):
@@ -380,20 +381,15 @@ class Officer:
     ) -> Spread:
         """Permanently removes the HSM node `node` from the cluster. Raises `OfficerFailed` or `LinkLost`.
 
-        If the node is reachable, the call waits until every other responding member has a copy of its records. The node
-        then destroys its keys. `force` skips the wait.
+        The node is told to destroy its keys once the other responding members have copies. If it is unreachable, that
+        can't be checked, so it is *suspended*: it leaves the cluster but keeps its keys. Call this again when the node
+        is back, to check for copies and have it destroy its keys.
 
-        If the node is unreachable, it may have the only copy of some keys. So it is *suspended*: removed, but allowed
-        to keep its keys. `force` orders it to destroy them instead, unless `suspends_if_silent` is set.
-
-        If the node is already suspended, it is told to destroy its keys, provided that they all have other copies or
-        `force` is set. `report` gets a line for each key or update that the remaining members lack. `keeps_keys` makes
-        those members copy the missing keys first.
-
-        If the node is already removed and not suspended, the removal is just sent again.
-
-        Set `distrusts` if an already removed node may be compromised. The removal is then just sent again, even to a
-        suspended node. If the node demands approvals, it gets them only under the cluster's current M-of-N setting.
+        - `force`: have the keys destroyed without checking for copies.
+        - `suspends_if_silent`: suspend an unreachable node even with `force`.
+        - `keeps_keys`: first copy from a suspended node any keys that the cluster lacks.
+        - `report`: gets a line for each key or update that a suspended node has and the cluster lacks.
+        - `distrusts`: if the node is already removed, treat it as compromised, and only resend its removal.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
@@ -402,6 +398,8 @@ class Officer:
                 return await self._remove_unlisted(node, silent, force=force)
             if is_suspension(record) and not distrusts:
                 return await self._end_suspension(record, silent, force=force, keeps_keys=keeps_keys, report=report)
+            # The node is already removed, but may not know it. If a distrusted node demands approvals, it gets them
+            # only under the cluster's current M-of-N setting.
             return await self._repeat_removal(_member_in(record), record, silent, distrusts=distrusts)
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
@@ -579,9 +577,9 @@ class Officer:
     def _removal(self, member: HsmMember, *, suspends: bool = False) -> Fact:
         """Signs and returns the record that removes an HSM node from the cluster.
 
-        The record tells the node to destroy its keys, unless `suspends` is set. This also works for a node that the
-        administrator knows only from local files, without a membership record from the cluster.
+        The record tells the node to destroy its keys, unless `suspends` is set.
         """
+        # There is no membership record if the officer knows the node only from local files.
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
         removed = MemberFact(member.az, member.address, member.identity_key, token, is_removed=True)
@@ -607,11 +605,11 @@ class Officer:
         return True
 
     def _note_confirmed(self, node: NodeId) -> None:
-        """Records that a removed HSM node has destroyed its keys, by dropping it from `unconfirmed`.
+        """Notes that a removed HSM node has destroyed its keys, so that this client can stop tracking it.
 
-        Does nothing if the node is still listed as a member, or while the outcome of an interrupted CA rotation is
-        unknown. That rotation would install an older member list, which could bring the node back into the cluster.
+        Does nothing if the node is still in `self.members`, or could become a member again.
         """
+        # An interrupted CA rotation may yet install an older member list, which could bring the node back.
         if self.tenant.proposed is None and all(member.node != node for member in self.members):
             self.unconfirmed.pop(node, None)
 

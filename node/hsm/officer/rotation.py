@@ -152,15 +152,16 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
     If both took effect, the HSM nodes would end up with different CAs.
 
-    `asked` lists the nodes that were sent the earlier request, except the node that will run the new rotation. They
-    must all have been removed. They may also have passed the earlier rotation on, so if there are any, no member may be
-    `absent` from the new one.
+    `asked` names the nodes that were sent the earlier attempt, apart from the node that will start the new rotation.
+    `absent` has the members that won't take part in the new rotation.
     """
+    # A node that was sent the earlier attempt may still accept it, and so must have been removed.
     if living := sorted(asked & {member.node for member in officer.members}):
         raise OfficerFailed(
             f"{living[0]} may still accept the interrupted rotation, so it must begin this one, or be removed first: "
             f"run `keycluster hsm remove {living[0]}`"
         )
+    # Even a node that is now removed may have passed the earlier attempt on to an absent member.
     if asked and absent:
         raise OfficerFailed(
             f"{', '.join(member.node for member in absent)} may get the interrupted rotation from "
@@ -282,14 +283,12 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
     """Finds out whether an interrupted CA rotation took effect. If so, saves the new CA and makes `officer` use it.
 
-    If not, the new CA stays in the administrator's files as a proposal, because the request may still be in transit.
+    A rotation may have been attempted several times, each time with a different new CA. Returns True only if an attempt
+    other than the latest took effect. The caller must then warn the administrator to keep the recovery key from that
+    attempt.
 
-    The result does not say whether the CA was rotated. Each retry of a rotation proposes a different CA, and the result
-    is True only if the cluster switched to the CA of an earlier try instead of the latest one.
-
-    Commands other than `hsm rotate` pass `is_rotating=False`, which has two effects. It is no error if unresponsive HSM
-    nodes leave the outcome unknown. And `officer` keeps the old CA while any participant in the rotation reports that
-    CA.
+    Raises `OfficerFailed` if the rotation has split the cluster, or if unreachable nodes leave the outcome unknown.
+    Commands other than `hsm rotate` pass `is_rotating=False` to tolerate an unknown outcome.
     """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
@@ -300,6 +299,7 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
     is_unconfirmed = any(each.member not in states.received for each in proposed.attempts)
     if new := next((each for each in candidates if each.ca in obeyed), None):
         lagging = {node for node, state in states.received.items() if state.ca == tenant.ca}
+        # Other commands keep using the old CA while any participant in the rotation still reports that CA.
         if not is_rotating and not lagging.isdisjoint(new.chain.rotations[-1].present):
             return False
         await _check_not_abandoned(
@@ -313,15 +313,15 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
         raise OfficerFailed(
             f"the interrupted rotation may have begun at members that don't respond ({silent}): start or remove them"
         )
+    # The proposed CA stays in the officer's files, because the rotation request may still be in transit.
     return False
 
 
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
-    """Raises `OfficerFailed` if an interrupted CA rotation has split the cluster in two.
+    """Raises `OfficerFailed` if an interrupted CA rotation has split the HSM cluster in two.
 
-    `rotated` lists the HSM nodes that have the new CA. The cluster is split if any node reports that all of those have
-    been removed. The administrator may really have removed them, or an attacker with the old CA's key may have forged
-    the removals. Only the administrator can tell which side to trust.
+    The cluster is split if the nodes in `rotated` have the new CA, but some node reports that they have all been
+    removed. Only the administrator knows whether those removals are genuine, or were forged with the old CA's key.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:

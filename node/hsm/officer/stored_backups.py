@@ -93,18 +93,15 @@ def for_last_recovery_key(found: Sequence[FoundBackup]) -> list[FoundBackup]:
 def merge_backups(
     found: Sequence[FoundBackup], decrypt: Callable[[BackupFile], OpenBackup], *, are_chosen: bool = False
 ) -> tuple[OpenBackup, list[str]]:
-    """Merges the newest backups of the HSM nodes. Returns the merged backup and the names of the backups used.
+    """Merges the HSM nodes' newest backups for a restore. Returns the result and the names of the backups used.
 
-    Three kinds of backup are skipped:
+    `found` must begin with the newest backup. Outdated backups are skipped. So are the backups of removed nodes, unless
+    `are_chosen` says that the administrator selected the nodes explicitly.
 
-    - Those of removed nodes, unless the administrator has named the nodes to restore from (`are_chosen`).
-    - Those from before an earlier restore. They could hold the deletion of a key which that restore brought back.
-    - Those encrypted to a different recovery key than the newest backup.
-
-    Raises `BackupInvalid` if a skipped backup may have the only copy of a key or update. The exception is a node that
-    was told to destroy its keys on removal: the administrator has given up its data, so its backup is checked only if
-    `are_chosen` is true.
+    Raises `BackupInvalid` if the newest backup would be skipped, or if skipping one could lose data that the
+    administrator hasn't agreed to discard.
     """
+    # Skip backups that are encrypted to a different recovery key than the newest backup.
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]
     members = MemberRecords(
@@ -119,6 +116,7 @@ def merge_backups(
             f"{found[0].name} is the newest, but its member was removed, or another copy of the cluster has written "
             f"here too; {CHOOSE}. A suspended member may have keys that the others lack: name it too if you trust it"
         )
+    # Skip backups from before an earlier restore. They could hold the deletion of a key that the restore brought back.
     used = {name: each for name, each in trusted.items() if _restores(each) == _restores(newest)}
     merged = MemberRecords(record for each in used.values() for record in each.records)
     for each in found:

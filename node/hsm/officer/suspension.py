@@ -77,10 +77,10 @@ def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]
 
 
 def _subject(record: Fact) -> Fact:
-    """Makes a revocation's record look like an update of the key or user that it affects, so that a report can name it.
+    """Returns `record` under the name that a report should show for it.
 
-    A revocation is stored apart from the record of that key or user, under a hashed name that means nothing to a
-    reader. Any other record is returned unchanged.
+    A record that revokes a permission has a hash as its name, which means nothing to a reader. It is returned with the
+    kind and name of the affected key or user instead. Other records are returned unchanged.
     """
     if not is_restriction(record):
         return record
