@@ -109,8 +109,11 @@ def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, t
 
 
 @pytest.mark.nightly
-def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:
-    """Pending alerts count too. Alerts that depend on the test's machine are ignored."""
+def test_only_the_custody_alert_is_active_once_a_new_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:
+    """Pending alerts count too. Alerts that depend on the test's machine are ignored.
+
+    The nodes' joins are custody changes, whose alert lasts a day.
+    """
     of_machine = "Keycluster(DiskFull|Elections|LeasesLapse|Slow|CallsFail|KeyFileOnDataDisk|AuditOnMachine)"
     query = f'ALERTS{{alertname!~"{of_machine}",about!~"swap|disk"}}'
     targets = [node.metrics.removeprefix("http://").removesuffix("/metrics") for node in region.nodes()]
@@ -121,7 +124,7 @@ def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, 
 
         def until_active(*names: str) -> None:
             deadline = time.monotonic() + 3 * ANSWER_S_MAX
-            while (found := active()) != set(names):
+            while (found := active()) != {"KeyclusterCustodyChanged", *names}:
                 assert time.monotonic() < deadline, found
                 time.sleep(0.2)
 

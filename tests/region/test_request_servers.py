@@ -228,7 +228,9 @@ async def test_metrics_and_status_count_all_processes(region: DevRegion) -> None
         assert metric('request_servers{state="ready"}') == metric('connections{api="native"}') == 2
     shown = json.loads(region.operate("status", "--json").stdout)["regions"][REGION]["nodes"][0]["request_servers"]
     assert [(one["number"], one["pid"]) for one in shown] == [(1, node.pid), (2, servers[1].pid)]
-    assert region.operate("status").stdout.splitlines()[-1].split()[-2] == "2"
+    table = region.operate("status").stdout.splitlines()
+    column = next(line.index("PROCESSES") for line in table if line.startswith("REGION"))
+    assert table[-1][column:].startswith("2  ")
 
 
 async def test_a_node_joins_at_another_process(region: DevRegion) -> None:
