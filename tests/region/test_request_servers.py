@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
@@ -229,8 +230,8 @@ async def test_metrics_and_status_count_all_processes(region: DevRegion) -> None
     shown = json.loads(region.operate("status", "--json").stdout)["regions"][REGION]["nodes"][0]["request_servers"]
     assert [(one["number"], one["pid"]) for one in shown] == [(1, node.pid), (2, servers[1].pid)]
     table = region.operate("status").stdout.splitlines()
-    column = next(line.index("PROCESSES") for line in table if line.startswith("REGION"))
-    assert table[-1][column:].startswith("2  ")
+    heading, first_row = next(pair for pair in pairwise(table) if pair[0].startswith("REGION"))
+    assert first_row[heading.index("PROCESSES") :].startswith("2  ")
 
 
 async def test_a_node_joins_at_another_process(region: DevRegion) -> None:
