@@ -1,6 +1,7 @@
-"""Finds out whether the archive has writes that a surviving node's Raft log lacks, after the loss of a quorum.
+"""Finds out whether the region's continuous backup (archive) has writes that a surviving node's Raft log lacks.
 
-`region recover` uses this. The archived objects' names contain their log indexes, so no object is downloaded.
+`region recover` uses this after the loss of a quorum. The archived objects' names contain their log indexes, so no
+object is downloaded.
 """
 
 from dataclasses import dataclass
@@ -41,7 +42,7 @@ class ArchiveEnd:
 
     @property
     def name(self) -> str:
-        """The last component of the path `timeline`, which is a directory in the region's continuous backup."""
+        """The base name of the backup directory `timeline`."""
         return self.timeline.rpartition("/")[2]
 
 
@@ -51,6 +52,9 @@ async def find_archive_end(store: ObjectStore, region: str, state: StateReader, 
     Each restore or recovery of the region starts a new directory in the archive. The search covers the directory that
     `state` names, and any directories that were started later. Raises `ArchiveNotChecked` if the index can't be
     determined, for example because the store can't be listed.
+
+    `log_end` is the last index of this node's Raft log. If the archive goes no further, but is a stale copy or has one
+    of those later directories, `ArchiveNotChecked` is raised too: the node could still lack writes.
     """
     try:
         with trio.move_on_after(LIST_S_MAX):

@@ -1,7 +1,7 @@
 """Assembles and runs an HSM node.
 
-Its components start in dependency order: the token, the keys in it, the log, the connections to other members, and
-finally the listeners. They stop in reverse order.
+Its components start in dependency order: the token, the keys in it, the audit log, the connections to other members,
+and finally the listeners. They stop in reverse order.
 """
 
 import math

@@ -1,6 +1,6 @@
-"""Signs, verifies and merges the records (`Fact`) that members replicate (`cluster/wire/hsm_facts.py`).
+"""Signs, verifies and merges the records (`Fact`) that HSM nodes replicate (`cluster/wire/hsm_facts.py`).
 
-The merge doesn't depend on the order in which records arrive, so members that have exchanged all their records
+The merge doesn't depend on the order in which records arrive, so nodes that have exchanged all their records
 converge.
 """
 
@@ -42,7 +42,7 @@ ACCESS_KINDS: Final = (
     FactKind.USER, FactKind.CRYPTO_USER, FactKind.REVOCATION, FactKind.KEY_SHARE, FactKind.KEY_DELETED,
     FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3, FactKind.USER_OPTION,
 )  # fmt: skip
-"""The kinds of record that the officer may relay between members, besides client certificates. None holds a key."""
+"""The kinds of record that the administrator may relay between nodes, besides client certificates. None has a key."""
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 KMIP_OBJECT: Final = b"kmip/"
@@ -95,14 +95,14 @@ _NAMED_BY_OBJECT: Final = (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUT
 
 
 class RecordRefused(Exception):
-    """A record is malformed, or isn't signed by an authorised origin. The message is one line without secrets."""
+    """A record is malformed, or lacks an authorised signature. The message is one line without secrets."""
 
 
 class RecordSigner:
     """Signs replicated records on behalf of one author (origin): an HSM node or the cluster's administrator."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:
-        """Creates a signer for `origin`, whose `private_key` is an EC P-256 key in PKCS #8 (DER)."""
+        """Creates a signer for the author named `origin`, whose `private_key` is an EC P-256 key in PKCS #8 (DER)."""
         loaded = load_der_private_key(private_key, None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise TypeError("an EC key is needed")
@@ -118,9 +118,9 @@ class RecordSigner:
 
 
 def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | None]) -> None:
-    """Raises `RecordRefused` unless the record is well-formed and signed by its origin.
+    """Raises `RecordRefused` unless the record is well-formed and signed by the author that it names.
 
-    `key_of` returns an origin's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
+    `key_of` returns an author's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
     """
     if fact.kind in _SIGNED_BY_OFFICER and fact.origin != OFFICER:
         raise RecordRefused(f"only the officer may sign {_SIGNED_BY_OFFICER[fact.kind]}")
@@ -239,7 +239,7 @@ def has_key(fact: Fact) -> bool:
 
 
 def without_key(fact: Fact) -> Fact:
-    """Returns the record with any wrapped key or secret data removed, so that it can be shown to the officer.
+    """Returns the record with any wrapped key or secret data removed, so that it can be shown to the administrator.
 
     A record that is redacted also loses its signature, which would no longer match.
     """
@@ -260,8 +260,8 @@ def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
     """Returns the name under which the HSM node `keeper` stores a key record that it takes over from another node.
 
-    If the signature of a key's creator is no longer accepted, `keeper` signs the record instead. A key record's name
-    includes its signer, so the name must change too.
+    If the node that signed the record is no longer listed as a member, its signature can't be verified, and `keeper`
+    signs the record instead. A key record's name includes its signer, so the name must change too.
     """
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
     return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))

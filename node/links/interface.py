@@ -22,7 +22,7 @@ class Replicator(Protocol):
     """
 
     async def replicate(self, channel: LinkChannel) -> None:
-        """Sends writes over an active link, and compares the two regions' state, until cancelled."""
+        """Sends this region's writes to a linked region, and compares the two regions' state, until cancelled."""
         ...
 
     async def catch_up(self, channel: LinkChannel) -> None:

@@ -77,8 +77,8 @@ class KeyList(Part, frozen=True, tag=3):
 class Compare(Part, frozen=True, tag=4):
     """An anti-entropy request: asks another region which of its multi-Region keys don't have the expected state.
 
-    Each key's expected state is sent as a hash. A region that hasn't been upgraded to region version 4 rejects the
-    request.
+    Each key's expected state is sent as a hash. The other region rejects the request if its region version (the feature
+    level that all its nodes support) is below 4.
     """
 
     keys: Annotated[tuple[tuple[KeyId, bytes], ...], Meta(max_length=COMPARED_MAX)]  # Each key's id and digest.

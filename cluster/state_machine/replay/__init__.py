@@ -1,1 +1,1 @@
-"""Applies the commands that repeat, in a restored region, the revocations of access made after its backup."""
+"""Applies the commands that revoke access again after a restore, if it was revoked after the backup was taken."""

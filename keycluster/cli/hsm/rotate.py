@@ -66,7 +66,7 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     Returns exit status 1 in any of these cases:
 
     - An HSM node still lacks its new certificate or the new key-wrapping keys.
-    - A node may have received those keys before it was removed.
+    - The new keys may be exposed, because a node may have received them before it was removed from the cluster.
     - A node missed the rotation and accepted updates under the old CA, which the administrator must now review.
     """
     if (options.keep_keys or options.discard_keys) and not options.resume:
@@ -207,7 +207,7 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
 def _confirm(plan: RotationPlan, renewal_days: int, options: argparse.Namespace, output: Output) -> None:
     """Shows the members, regions and clients that will keep their access after the CA rotation.
 
-    Raises CommandFailed unless the officer confirms that list, at the prompt or with the matching `--confirm` code.
+    Raises CommandFailed unless the administrator confirms that list, at the prompt or with its `--confirm` code.
     """
     if options.confirm == plan.confirmation_code:
         return

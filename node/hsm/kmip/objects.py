@@ -123,7 +123,8 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
         """Returns a copy of the KMIP object with new attributes, and with `now_s` as its Last Change Date.
 
-        If the object has been activated, the Last Change Date is never set earlier than the Activation Date.
+        If the object has been activated, the Last Change Date is never set earlier than the Activation Date, even if
+        this node's clock is slow.
         """
         # A change at or after the Activation Date is the evidence that an object was activated, whatever the local
         # clock says. An update on a node with a slow clock must not erase that evidence, and make the object Pre-Active

@@ -82,7 +82,7 @@ class MergeResult:
 
 
 class ReplicatedState:
-    """The replicated state: members, users, keys and objects. Use it only on the event loop."""
+    """An HSM node's replicated state: members, users, keys and objects. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -154,7 +154,7 @@ class ReplicatedState:
         return {NodeId(record.name.decode()): (record, content_of(record, MemberFact)) for record in records}
 
     def others(self) -> dict[NodeId, HsmMember]:
-        """Returns the other current members."""
+        """Returns the HSM cluster's current members, except this node."""
         return {
             node: HsmMember(node, member.az, member.address, member.identity_key)
             for node, (_, member) in self.members().items()
@@ -199,7 +199,7 @@ class ReplicatedState:
         """Whether this HSM node may still trust an old CA, because the rotation that replaces the CA is unfinished.
 
         `since` is the old CA's position in the cluster's history of CAs, counting from 0. The result is false if this
-        node has missed that rotation or a later one.
+        node took no part in that rotation or a later one, since the rotation may then have finished without it.
         """
         # Each participant switches first to the new CA, and then to new key-wrapping (masking) keys. So a participant
         # that still uses the old masking keys knows that the rotation hasn't finished.
@@ -218,7 +218,7 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """Whether this HSM node may create keys, which it must not do while its key-wrapping keys are out of date.
+        """Whether this HSM node may create keys, which depends on whether its key-wrapping keys are still valid.
 
         New keys are replicated under the key-wrapping (masking) keys. Rotating the cluster's CA also replaces the
         masking keys, in case they were stolen. The old ones may wrap new keys only until the rotation has finished.
@@ -347,7 +347,10 @@ class ReplicatedState:
         return record
 
     async def release(self, records: Iterable[Fact]) -> None:
-        """Makes the new KMIP objects among `records` visible to clients. Call this once another HSM node has a copy."""
+        """Makes the new KMIP objects among `records` visible to clients.
+
+        Call this once another HSM node has a copy, so that clients never use an object that only one node stores.
+        """
         withheld = [record for record in records if self.store.is_withheld(record)]
         if not withheld:
             return
@@ -373,7 +376,7 @@ class ReplicatedState:
         return checked
 
     def key_of(self, origin: str) -> bytes | None:
-        """Returns the public key of a signer of records, which is a member or the officer, or None if it is unknown."""
+        """Returns the public key of a record's signer (an HSM node or the administrator), or None if it is unknown."""
         if origin == OFFICER:
             return self.chain.officer_key
         known = self.store.get(FactKind.MEMBER, origin.encode())
@@ -417,7 +420,7 @@ class ReplicatedState:
         self._token.masking_generation = 0 if record is None else record.version
 
     async def note_place(self, node: NodeId, place: int) -> None:
-        """Saves the replication cursor: this node has all of the member's records up to sequence number `place`."""
+        """Saves the replication cursor: this node has all records of the peer `node` up to sequence number `place`."""
         await self._write_in_turn(StoreUpdate(places={node: place}))
 
     async def _write_in_turn(self, change: StoreUpdate) -> None:

@@ -4,11 +4,11 @@ It is meant for simulations and for machines without a PKCS #11 module. The guar
 the process is trusted: root on the machine can read the keys.
 
     token.sealed              the masking keys, which wrap the other keys for replication
-    keys/<name>               a custom key store's AES key (a tenant key)
+    keys/<name>               a custom key store's AES key
     application-keys/<name>   a crypto user's key
 
-A key file contains its own name, so one file can't be substituted for another. For transfer to another token, a tenant
-key is wrapped with AES key wrap (RFC 3394), and the masking keys are encrypted together with HPKE.
+A key file contains its own name, so one file can't be substituted for another. For transfer to another token, a custom
+key store's key is wrapped with AES key wrap (RFC 3394), and the masking keys are encrypted together with HPKE.
 """
 
 import hmac
@@ -302,7 +302,7 @@ class SoftwareToken:
         return ciphers
 
     def _masking_key(self, purpose: Purpose) -> bytes:
-        """Returns the current masking key, under which new keys of this category are wrapped for replication."""
+        """Returns the current masking key for `purpose` (such as HMAC), which wraps new keys for replication."""
         key = self._masking_keys.get((self.masking_generation, purpose))
         if key is None:
             raise TokenFailed(NOT_ENABLED[purpose])
