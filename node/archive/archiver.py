@@ -85,8 +85,8 @@ class Archiver:
     ) -> None:
         """Sets up the writers that upload snapshots and log segments to the archive.
 
-        `copy` is the path of a temporary file for the state during a snapshot. Raises `ObjectStoreUnfit` if the
-        configured store can't be used.
+        `copy` is the path of a temporary file that holds a copy of the replicated state during a snapshot. Raises
+        `ObjectStoreUnfit` if the configured store can't be used.
         """
         self._config = config
         self._consensus = consensus
@@ -148,14 +148,14 @@ class Archiver:
     async def check_now(self) -> None:
         """Checks immediately that the object store has the latest snapshot and all later log segments.
 
-        Returns once the result is available in `condition`. The call has no timeout, so the caller must set one. It
-        downloads the snapshot, and then spends up to `REREAD_S` seconds downloading segments.
+        Returns once the result is available in `self.condition`. The call has no timeout, so the caller must set one.
+        It downloads the snapshot, and then spends up to `REREAD_S` seconds downloading segments.
 
-        The leader first uploads a segment, because an idle region wouldn't otherwise notice a change to the bucket's
-        permissions or encryption.
+        The Raft leader first uploads a segment, to test the bucket's current permissions and encryption even if the
+        region is idle.
 
-        A follower needs a lease from the leader, to be sure that it knows of the latest uploads. It skips the check if
-        it gets none within `LEASE_WAIT_S`.
+        A follower needs a read lease from the leader, to be sure that it knows of the latest uploads. It skips the
+        check if it gets none within `LEASE_WAIT_S`.
         """
         if self.destination.is_leader:
             await self._segments.flush()

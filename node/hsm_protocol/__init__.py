@@ -1,4 +1,4 @@
-"""The parts of the HSM link protocol that both KMS nodes and HSM nodes run: its client, signed records and CA chain.
+"""Code that both KMS nodes and HSM nodes use to talk to an HSM node: the client, signed records and the CA chain.
 
-The messages are in `cluster/wire/`. This package is outside `node/hsm/`, so that a KMS node loads nothing from there.
+The messages are in `cluster/wire/`. This package is outside `node/hsm/`, so that a KMS node loads no HSM server code.
 """

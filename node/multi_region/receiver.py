@@ -47,9 +47,9 @@ BURST_S: Final = 1.0
 
 
 class KeyReceiver:
-    """Merges the key states that a linked region sends.
+    """Merges a linked region's updates of multi-Region keys into this region's state.
 
-    It runs on any node, and forwards its commands to the leader.
+    It runs on any node, and forwards the resulting Raft proposals to the leader.
     """
 
     def __init__(self, *, node: NodeId, consensus: ServerConsensus, keyring: Keyring, entropy: Entropy) -> None:

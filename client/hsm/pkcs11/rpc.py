@@ -1,6 +1,6 @@
 """p11-kit's RPC protocol, from the server's side, without I/O.
 
-Each side first sends one byte, a version. After that a frame is three lengths of 4 bytes (a tag that pairs request and
+Each side first sends one byte, a version. After that a frame is three 4-byte numbers (a tag that pairs request and
 response, the size of the options, the size of the body), the options and the body. A body is the number of the call, a
 signature that lists the types of the values, and the values. Numbers are big-endian.
 

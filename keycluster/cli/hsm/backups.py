@@ -83,7 +83,7 @@ REPLACED_TEXT: Final = (
 
 
 def check_shares_place(options: argparse.Namespace, output: Output) -> None:
-    """Checks that the secret shares of a new backup key (recovery key) can be saved or displayed as `options` ask.
+    """Checks that the secret shares of a new backup recovery key can be saved or displayed as `options` ask.
 
     Raises CommandFailed otherwise.
     """
@@ -141,7 +141,7 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
 def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tuple[BackupFile, FetchedBackup]:
     """Fetches a backup from the HSM cluster, verifies its signatures, and writes it to `file`.
 
-    The backup is also noted in the administrator's local journal, in the tenant directory. A restore uses that journal
+    The backup is also noted in the administrator's local journal, next to their CA files. A restore uses that journal
     to repeat the revocations that were made after the backup. Raises CommandFailed.
     """
 
@@ -258,8 +258,8 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     async def check_tenant() -> tuple[Tenant | None, str]:
         """Checks that the backup can be restored on this node's type of HSM, and matches the administrator's CA.
 
-        Returns the unlocked CA and its passphrase. If the administrator has no CA files, `--new-tenant` is required,
-        which recreates them from the backup later. The result is then None and a new passphrase.
+        Returns the unlocked CA and its passphrase. If the administrator has no CA files, it requires `--new-tenant`,
+        and returns None and a new passphrase. The caller then recreates the CA files from the backup.
         """
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):

@@ -38,7 +38,10 @@ class KmipConnection:
         """The member's clock at its last response."""
 
     def call(self, operation: Operation, *payload: Item) -> Fields:
-        """Returns the response's payload. Raises `CommandFailed` with the Result Reason as its code."""
+        """Sends one KMIP request, and returns the response's payload.
+
+        If the operation fails, raises `CommandFailed` with KMIP's Result Reason as the error code.
+        """
         header = structure(Tag.REQUEST_HEADER, write_version((1, 4)), integer(Tag.BATCH_COUNT, 1))
         item = structure(
             Tag.BATCH_ITEM, enumeration(Tag.OPERATION, operation), structure(Tag.REQUEST_PAYLOAD, *payload)
@@ -70,7 +73,10 @@ class KmipConnection:
 
 @contextmanager
 def connect(address: str, client: Path) -> Iterator[KmipConnection]:
-    """Connects with the files in a client's directory. Converts network and protocol errors to `CommandFailed`."""
+    """Connects to a KMIP server, using the TLS certificates and key in the directory `client`.
+
+    Converts network and protocol errors to `CommandFailed`.
+    """
     try:
         host, port = split_address(address)
     except AddressMalformed as error:

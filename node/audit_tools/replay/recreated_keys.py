@@ -29,11 +29,11 @@ RECREATION: Final = Rule(
 
 
 def follow_recreations(entries: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the audited writes to replay after a restore, adding actions to those that recreated a deleted replica.
+    """Yields the audited writes to replay after a restore, with extra actions for writes that recreated a replica.
 
-    A recreated replica key has the id of the deleted one, which the restore has brought back. The added actions cancel
-    the old replica's deletion, apply the new one's policy and tags, and leave the key disabled. `entries` must be in
-    time order.
+    A replica key that was deleted and recreated keeps its id, and the restore has brought back the old replica. The
+    extra actions cancel the old replica's deletion, apply the new one's policy and tags, and leave the key disabled.
+    `entries` must be in time order.
     """
     deleted: set[str] = set()
     recreated: set[str] = set()
@@ -51,7 +51,7 @@ def follow_recreations(entries: Sequence[Entry]) -> Iterator[Entry]:
 
 
 def is_recreation(entry: Entry) -> bool:
-    """Whether this audited write created a replica with a deleted key's id, as marked by `follow_recreations`."""
+    """Whether this audited write recreated a deleted replica key. `entry` must come from `follow_recreations`."""
     return entry.record.event.operation == "CreateKey" and bool(entry.steps)
 
 

@@ -46,7 +46,7 @@ def needed(value: T | None, tag: Tag) -> T:
 
 
 class Fields:
-    """A reader for the fields of one structure. Reading a field consumes it."""
+    """A reader for the fields of one KMIP structure. Reading a field consumes it."""
 
     def __init__(self, item: Item) -> None:
         if not isinstance(item.value, tuple):

@@ -1,4 +1,4 @@
-"""Encrypts, stores and searches managed objects.
+"""Encrypts, stores and searches KMIP managed objects.
 
 Objects use envelope encryption: each object has its own data key, and the HSM's token encrypts only that 32-byte key.
 Every PKCS #11 module accepts an input of that size, however large the object is. Each data key encrypts only once.
@@ -39,7 +39,7 @@ _NONCE: Final = bytes(12)
 
 
 class ManagedObjectStore:
-    """The store of managed objects. All methods may raise `HsmRefusal`."""
+    """The store of KMIP managed objects. All methods may raise `HsmRefusal`."""
 
     def __init__(self, host: KmipHost, shared: SharedObjects, token_keys: TokenKeys, entropy: Entropy) -> None:
         self.host = host

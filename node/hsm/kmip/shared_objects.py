@@ -144,8 +144,8 @@ class SharedObjects:
         A Revoke or Destroy takes effect on this node even if its replication fails. So call this before telling a
         client that the object is already revoked or destroyed.
 
-        `weight` identifies the client's operation. Returns True if this node had applied that operation but had yet to
-        finish replicating it. The client should then get a success response.
+        `weight` identifies the client's operation. Returns True if the request is a retry of an operation that this
+        node had applied but hadn't finished replicating. The retry has then succeeded.
         """
         fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
         assert fact is not None

@@ -1,6 +1,6 @@
 """The procedures (ceremonies) that create and renew the nodes of an HSM cluster.
 
-They run on the node's machine, and need the tenant directory, which holds the key of the tenant's CA.
+They run on the node's machine, and need the directory with the administrator's CA key (the tenant directory).
 
 All nodes share a masking key, which wraps other keys for replication. The first node generates the masking key. A later
 node's token generates a single-use transport key pair, which exists only in memory. The administrator signs the
@@ -56,8 +56,8 @@ async def found_cluster(
 ) -> HsmMember:
     """Creates an HSM cluster's first node, and the user `kmsuser` with `password`.
 
-    The call can be repeated until the administrator has recorded the node as a member. Pass `pins` if the tenant has
-    already initialised the PKCS #11 token. Raises `OfficerFailed`, `SealError` or `TokenError`.
+    The call can be repeated until the administrator has recorded the node as a member. Pass `pins` if the administrator
+    has already initialised the PKCS #11 token. Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
     if tenant.rotations:
         raise OfficerFailed("the tenant directory has a cluster already: `keycluster hsm join` adds a member")
@@ -151,7 +151,7 @@ async def renew_member(
     """Issues a stopped member a new certificate for its configured addresses, and announces any change of address.
 
     Needs no other running member, so the whole cluster can change addresses while it is stopped. Pass `pins` if the
-    tenant has changed the token's PINs. Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
+    administrator has changed the token's PINs. Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
     """
     disk = environment.disk
     if not disk.size(config.data / SEALED_NAME):
@@ -187,7 +187,7 @@ async def renew_member(
 
 
 def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) -> Fact:
-    """Returns this HSM node's signed membership record, or a new version if its configured address has changed.
+    """Returns this HSM node's signed membership record, reissued if the node's configured address has changed.
 
     Raises `OfficerFailed` if `officer` has no record of the node, or the node has been removed.
     """
@@ -299,7 +299,7 @@ def finish_member(config: HsmConfig, seal: Seal, secrets: HsmSecrets, environmen
 async def member_parts(
     config: HsmConfig, secrets: HsmSecrets, environment: Environment
 ) -> AsyncIterator[tuple[Token, ReplicatedState]]:
-    """Opens the new node's token and replicated state, without any networking."""
+    """Opens the token and replicated state of an HSM node that is being set up, without any networking."""
     disk, entropy = environment.disk, environment.entropy
     token = open_token(config, secrets, disk=disk, entropy=entropy)
     store = await disk.run(partial(open_records, config, secrets, disk=disk, entropy=entropy))

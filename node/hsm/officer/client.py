@@ -1,6 +1,6 @@
 """The client with which an administrator (the officer) manages a running HSM cluster.
 
-It runs on any machine that has the tenant directory, which holds the officer's credentials.
+It runs on any machine that has the directory with the administrator's credentials (the tenant directory).
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -131,7 +131,7 @@ class Officer:
 
     @asynccontextmanager
     async def any_link(self, *, besides: str = "") -> AsyncIterator[OfficerLink]:
-        """Connects to a responding member, preferring one that serves, has the newest release and reaches its peers.
+        """Connects to a responding HSM node, preferring a healthy one with the newest release that reaches its peers.
 
         Raises `OfficerFailed`.
         """
@@ -143,7 +143,7 @@ class Officer:
             yield link
 
     async def update(self, request: HsmRequest) -> Outcome:
-        """Runs a request that changes users, credentials or keys, and brings its result to every responding member.
+        """Runs a request that changes users, credentials or keys, and replicates the update to all reachable nodes.
 
         Raises `HsmRefusal`, `OfficerFailed`, `ApprovalFailed` or `LinkLost`.
         """
@@ -193,7 +193,7 @@ class Officer:
         return told | await self._relay([runner], [member for member in reached if member.node not in told])
 
     async def _relay(self, sources: Sequence[HsmMember], targets: Sequence[HsmMember]) -> set[NodeId]:
-        """Copies the records of users, shared keys and revocations from the HSM nodes `sources` to the nodes `targets`.
+        """Copies access-control records, such as users and credentials, from the HSM nodes `sources` to `targets`.
 
         Sources that don't respond are skipped. Returns the targets that now have all the copied records.
         """
@@ -251,8 +251,9 @@ class Officer:
         Each node that requires approval issues a challenge, and the officers sign all challenges together. Unreachable
         nodes are skipped. Raises `ApprovalFailed`.
 
-        `untrusted` names a node that may be compromised, and so must not be able to block the command. It is skipped if
-        its challenge looks bogus. `quorum` is the M-of-N setting that its challenge is expected to state.
+        `untrusted` names a node that may be compromised, and so must not be able to block the command. That node is
+        skipped unless its challenge states the expected M-of-N setting, `quorum`, or agrees with another node's
+        challenge.
         """
         challenges: dict[HsmMember, Challenge] = {}
 
@@ -607,7 +608,7 @@ class Officer:
     def _note_confirmed(self, node: NodeId) -> None:
         """Notes that a removed HSM node has destroyed its keys, so that this client can stop tracking it.
 
-        Does nothing if the node is still in `self.members`, or could become a member again.
+        Does nothing if the node is still in `self.members`, or if an unfinished CA rotation could add it back.
         """
         # An interrupted CA rotation may yet install an older member list, which could bring the node back.
         if self.tenant.proposed is None and all(member.node != node for member in self.members):

@@ -213,9 +213,9 @@ def _mask(key_type: KeyType, material: bytes, masking_key: bytes) -> MaskedKey:
 
 
 def unwrap_with_any(unwrap: Callable[[bytes, bytes], bytes], masking_keys: Sequence[bytes], wrapped: bytes) -> bytes:
-    """Unwraps a key by trying each masking key, which is safe because key wrap is authenticated.
+    """Unwraps a replicated key by trying each of the cluster's wrapping keys, `masking_keys`.
 
-    Raises `KeyNotAccepted`.
+    Trying a wrong key is safe, because key wrap is authenticated. Raises `KeyNotAccepted` if none works.
     """
     for masking_key in masking_keys:
         with suppress(InvalidUnwrap, ValueError):

@@ -1,7 +1,8 @@
 """Parses, validates and uses crypto users' keys in memory, for the token that is implemented in software.
 
-Key material is PKCS #8 (DER) for a private key, and the bytes of a secret key. The library releases the GIL while it
-computes, so these functions can run in a thread. It draws ECDSA nonces and PSS salts from its own random source.
+Key material is PKCS #8 (DER) for a private key, and the bytes of a secret key. The `cryptography` library releases the
+GIL while it computes, so these functions can run in a thread. It draws ECDSA nonces and PSS salts from its own random
+source.
 """
 
 import hmac
@@ -65,7 +66,7 @@ def new_material(key_type: KeyType, entropy: Entropy) -> bytes:
 
 
 def load_key(key_type: KeyType, material: bytes) -> LoadedKey:
-    """Parses material that was generated here or has passed `checked_material`."""
+    """Parses key material that came from `new_material` or has passed `checked_material`."""
     if key_type.is_symmetric:
         return SecretKey(key_type, material)
     # Validating an RSA key's primes would hold the GIL for up to half a second.
