@@ -23,7 +23,7 @@ _OFFICER: Final = (HsmRole.OFFICER,)
 
 
 class RecoveryKeyFact(HsmMessage, frozen=True, gc=False):
-    """The key to which the cluster's backups are encrypted, as stored in the officer-signed `RECOVERY_KEY` record."""
+    """The key to which the cluster's backups are encrypted, from the administrator-signed `RECOVERY_KEY` record."""
 
     public_key: bytes
     """The RSA-3072 key to which tokens wrap the masking keys (SubjectPublicKeyInfo, DER)."""

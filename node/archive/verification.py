@@ -89,7 +89,7 @@ async def _read_segments(
 ) -> tuple[dict[ArchivedSegment, int], set[ArchivedSnapshot]]:
     """Downloads and checks archived log segments, and adds a problem to `report` for each bad one.
 
-    Returns the timestamp of each intact segment, and the snapshots to which their headers refer.
+    Returns the timestamp of each intact segment, and the snapshots named in those segments' headers.
     """
     named: set[ArchivedSnapshot] = set()
     times: dict[ArchivedSegment, int] = {}

@@ -235,7 +235,7 @@ class CommandHandler:
     # Requests.
 
     async def carry_out(self, client: ClientSession, request: HsmRequest, request_id: bytes) -> HsmMessage | HsmRefusal:
-        """Executes a request, and returns its response once it is logged."""
+        """Executes a request, writes its audit log entry if it needs one, and only then returns the response."""
         response: HsmMessage | HsmRefusal
         if self._log.trouble and type(request) not in UNLOGGED:
             return HsmRefusal(HsmCode.NOT_READY, self._log.trouble)  # Don't execute anything that can't be logged.
@@ -264,7 +264,7 @@ class CommandHandler:
     async def use(
         self, client: ClientSession, requests: Sequence[Encrypt | Decrypt], request_ids: Sequence[bytes]
     ) -> list[HsmMessage | HsmRefusal]:
-        """Executes a batch of encryptions and decryptions. Returns the responses, in order, once they are logged."""
+        """Runs a batch of encryptions and decryptions, writes the audit log, then returns the responses in order."""
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
         responses: list[HsmMessage | HsmRefusal] = []
@@ -280,7 +280,7 @@ class CommandHandler:
         return await self._logged(responses)
 
     async def use_keys(self, client: ClientSession, requests: Sequence[UseKey]) -> list[HsmMessage | HsmRefusal]:
-        """Executes a batch of operations with a crypto user's keys. Returns the responses once they are logged."""
+        """Runs a batch of operations with a crypto user's keys, writes the audit log, then returns the responses."""
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
         responses: list[HsmMessage | HsmRefusal]
@@ -370,7 +370,7 @@ def _must_be_durable(client: ClientSession, request: HsmRequest) -> bool:
 
 
 def _subject(request: HsmRequest) -> str:
-    """Returns the key, user, certificate or member that the request refers to, for the log."""
+    """Returns the key, user, certificate or member that the request refers to, for the audit log."""
     subject = ""
     match request:
         case Encrypt() | Decrypt() | MakeKey() | DeleteKey():

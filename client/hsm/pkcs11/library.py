@@ -69,8 +69,8 @@ T = TypeVar("T")
 class PendingUse(NamedTuple):
     """A PKCS #11 call that is suspended until an HSM has performed the key operation `request`.
 
-    The server sends such requests in batches. It passes each result to `finish`, which returns the call's output, or
-    another `PendingUse` if the call needs a further operation.
+    The call dispatcher (`server.py`) sends such requests in batches. It passes each result to `finish`, which returns
+    the call's output, or another `PendingUse` if the call needs a further operation.
     """
 
     request: UseKey
@@ -80,7 +80,7 @@ class PendingUse(NamedTuple):
 class UnlistedHandle(Exception):
     """Raised for an object handle that isn't in this process's cache, but may refer to an object in the HSMs.
 
-    The application may have got the handle in another process. So the PKCS #11 server refreshes the cache
+    The application may have got the handle in another process. So the call dispatcher (`server.py`) refreshes the cache
     (`list_objects`), and retries the call once.
     """
 

@@ -141,7 +141,9 @@ def _merge_members_state(
 
 
 def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
-    """Returns the multi-Region key, updated after another region has reported the same primary and current material.
+    """Returns the multi-Region key, updated after another region's report agrees with the local copy.
+
+    They agree if they name the same primary and the same current key material.
 
     Such a report can complete three things that were waiting for it: the creation of the local replica, a move of the
     primary from the sender to this region, and the return of a former primary that was replaced by force.
@@ -230,8 +232,9 @@ def _proves_deletion(transition: Transition, key: KeyRecord, body: ReceiveKeyRep
 def _adjust_to_roster(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
     """Returns the multi-Region key, updated for a change in the list of regions that hold it.
 
-    A change of primary or an import of key material stops waiting for a region that has left. But a key in
-    PendingReplicaDeletion keeps waiting if its replicas were only removed from the list, and not deleted.
+    If a region has left, an unfinished move of the primary to that region is undone, and key material that only other
+    regions had imported is no longer required here. But a key stays in PendingReplicaDeletion if its replicas were only
+    removed from the list, and not deleted.
     """
     shared, roster = shared_of(key), roster_of(key)
     config, restoring = shared.config, is_restoring(transition.state, key.account)

@@ -61,7 +61,7 @@ def add_to(
     """Adds the commands `enable-applications`, `user` and `key` to `keycluster hsm`.
 
     `officers` is a function that adds one subcommand for the cluster's administrator, with the option for the
-    administrator's files (the tenant directory). `later` is a function that defers importing a command's implementation
+    directory of the administrator's files. `later` is a function that defers importing a command's implementation
     until the command runs.
     """
     officers(

@@ -1,5 +1,7 @@
 """Replays, in a restored region, the revocations that were made after its backup (docs/operate/restore-replay.md).
 
+A revocation is an update that can take access away, such as disabling a key or narrowing a policy.
+
 - `writes`: reads the writes since the backup from the audit trail
 - `effects`: classifies each API operation that writes, and turns its audit record into revocations
 - `plan`: drops the revocations that a later write undid

@@ -61,7 +61,7 @@ _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 class Status(StrEnum):
     """The outcome of repeating an audited write after a restore.
 
-    One write can consist of several revocations with different outcomes. The write's overall outcome is then whichever
+    Repeating one write can take several steps with different outcomes. The write's overall outcome is then whichever
     of those outcomes comes first in this enum.
     """
 
@@ -84,7 +84,7 @@ OPEN: Final = (Status.FAILED, Status.INCOMPLETE, Status.UNSIGNED)
 
 @dataclass(slots=True)
 class Task:
-    """A revocation to repeat after a restore from a backup, with its status and the original write's audit event id."""
+    """One step, such as disabling a key, in repeating an audited write after a restore from a backup."""
 
     step: Step
     event_id: str
@@ -103,7 +103,7 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether this revocation writes a key policy or trust policy, and so must wait for renames of IAM users.
+        """Whether this task writes a key policy or trust policy, and so must wait for renames of IAM users.
 
         A restore undoes the renames made since the backup. Until they have been repeated, a Deny on `user/alice` could
         lock out the wrong user.
@@ -112,7 +112,7 @@ class Task:
 
     @property
     def phase(self) -> int:
-        """This revocation's position in the order of the replay: lower phases run first.
+        """This task's position in the replay of audited writes after a restore: lower phases run first.
 
         Users and roles are deleted and renamed before the policies that name them are written, and old tags are removed
         before new tags are added.
@@ -178,10 +178,10 @@ def plan_replay(
     accepts_unsigned: bool = False,
     root_manages: Collection[str] = (),
 ) -> list[Write]:
-    """Decides from the audit records which revocations to repeat after a restore from a backup.
+    """Decides from the audit records which revocations of access, such as DisableKey, to repeat after a restore.
 
-    Returns the audited writes in time order. Each write's `tasks` are its revocations. The restored region isn't
-    consulted, so the caller must check which of them are already in effect.
+    Returns the audited writes in time order. Each write's `tasks` are the steps that repeat it. The restored region
+    isn't consulted, so the caller must check which of them are already in effect.
 
     `ignored` has the event ids of writes to skip. `root_manages` has the ids of keys that the operator wants to protect
     from a lockout, by letting the account's root replace their key policy.
@@ -318,7 +318,7 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
     """Groups audit records by the write that they describe, since one write can have several records.
 
     The event id alone doesn't identify a write, because older releases let a caller reuse an id. So the operation,
-    time, key and resulting revocations must match too.
+    time, key and the steps needed to repeat the write must match too.
     """
     writes: dict[tuple[object, ...], Write] = {}
     for record in records:
@@ -340,10 +340,10 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
 
 
 def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool) -> None:
-    """Decides which of the revocations of one setting, such as one key's policy, to repeat after a restore.
+    """Decides which audited restrictions of one setting, such as one key's policy, to repeat after a restore.
 
-    `entries` must be in time order. Each revocation is added to its write as a task, whose status says that it is to be
-    replayed, is superseded by a later write, or has only an unsigned audit record.
+    `entries` must be in time order. Each entry's step is added to its write as a task, whose status says that it is to
+    be replayed, is superseded by a later write, or has only an unsigned audit record.
     """
 
     def is_trusted(write: Write) -> bool:

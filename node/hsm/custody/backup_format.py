@@ -2,9 +2,9 @@
 
     magic ‖ version u8 ‖ frame(header) ‖ frame(chunk)… ‖ frame("") ‖ frame(signature)      frame(x) = length u32 ‖ x
 
-The first chunk holds the masking keys as the token wrapped them, and the others hold signed records. A member encrypts
-the chunks, so the officer who fetches a backup can't remove records from it, not even with the CA's key. The member's
-signature lets anybody check the file without decrypting it.
+The first chunk holds the cluster's key-wrapping (masking) keys, themselves wrapped, and the others hold signed records.
+A member encrypts the chunks, so the administrator who fetches a backup can't remove records from it, not even with the
+CA's key. The member's signature lets anybody check the file without decrypting it.
 """
 
 import hashlib
@@ -58,7 +58,7 @@ _COUNTED: Final = {
 
 
 class BackupInvalid(Exception):
-    """A file isn't an intact backup. The message is one line that can follow the file's name."""
+    """A file isn't an intact backup. The message is one line, to be printed after the file's name."""
 
 
 class BackupHeader(Struct, frozen=True, array_like=True):

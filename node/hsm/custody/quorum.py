@@ -1,8 +1,8 @@
 """Enforces, on one HSM node, that M of N officers (the cluster's administrators) approve administrative requests.
 
 The client announces a request and gets a challenge. The officers sign the challenge, and the client submits their
-signatures. The member then lets that client send that request once. Challenges exist only in this member's memory, so
-an approval is worthless at another member and after a restart.
+signatures. The node then lets that client send that request once. Challenges exist only in this node's memory, so
+an approval is worthless at another node and after a restart.
 
 Every request from an officer's connection needs approval, except the requests in `EXEMPT`. The holder of the CA's key
 could also sign a membership record or a KMIP certificate, and present it over another kind of connection.
@@ -79,7 +79,7 @@ class _PendingCommand:
 
 
 class QuorumGate:
-    """Rejects an HSM administrator's request unless M of N officers have approved it by signing a challenge.
+    """Rejects an administrative request unless M of N officers (HSM administrators) have signed a challenge for it.
 
     All methods may raise `HsmRefusal`.
     """

@@ -1,4 +1,4 @@
-"""Counts a member's objects of each kind, for `hsm status`, the metrics and the console."""
+"""Counts an HSM node's keys, users and other objects by kind, for `hsm status`, the metrics and the console."""
 
 from collections import Counter
 from typing import Final
@@ -21,7 +21,7 @@ _CONTENTS: Final = {
 
 
 class ObjectCounts:
-    """Counts a member's objects by kind.
+    """Counts an HSM node's keys, users and other objects by kind.
 
     The counts are cached until the next write, because counting visits every record and KMS regions may request the
     counts arbitrarily often.

@@ -42,7 +42,7 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 
 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
-    """Whether the HSM nodes that this node can't reach (`unheard`) could have committed a revocation without it.
+    """Whether the HSM nodes that this node can't reach (`unheard`) could have revoked a user's access without it.
 
     `azs` maps every node of the cluster to its AZ.
     """

@@ -135,7 +135,7 @@ def check_random_count(count: int) -> None:
 
 
 class Token(Protocol):
-    """A token opened by its node. Start `run` before calling any other method.
+    """An HSM node's key storage, in a PKCS #11 module or in software. Start `run` before any other method.
 
     Any number of tasks may call concurrently. Every call has its own deadline and may raise `TokenFailed`.
     """
@@ -212,7 +212,7 @@ class Token(Protocol):
         """Exports the masking keys, which wrap all replicated keys, for a backup (see `recovery.py`).
 
         They are wrapped under `recovery_key`, an RSA-3072 public key (SubjectPublicKeyInfo, DER). The caller must have
-        verified that the officer signed `recovery_key`. Raises `KeyNotAccepted`.
+        verified that the cluster's administrator signed `recovery_key`. Raises `KeyNotAccepted`.
         """
         ...
 

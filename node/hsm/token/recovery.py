@@ -27,7 +27,7 @@ _OAEP: Final = padding.OAEP(padding.MGF1(hashes.SHA1()), hashes.SHA1(), None)  #
 
 
 def load_recovery_key(der: bytes) -> rsa.RSAPublicKey:
-    """Parses a recovery key's SubjectPublicKeyInfo. Raises `KeyNotAccepted`."""
+    """Parses the public key (SubjectPublicKeyInfo) to which backups are encrypted. Raises `KeyNotAccepted`."""
     key = load_public_key(RECOVERY_KEY_TYPE, der)
     if not isinstance(key, rsa.RSAPublicKey) or key.public_numbers().e != RECOVERY_KEY_EXPONENT:
         raise KeyNotAccepted(f"a recovery key must have the public exponent {RECOVERY_KEY_EXPONENT:,}")

@@ -1,4 +1,4 @@
-"""Tests a module's features with session objects, in a worker process. `probe.py` lists the features.
+"""Tests a PKCS #11 module's features with session objects, in a worker process. `probe.py` lists the features.
 
 A check returns if the feature works, and raises `Lacking` or `Pkcs11Error` otherwise. It uses only the attributes that
 it tests, so that one missing attribute doesn't fail all checks.
@@ -76,7 +76,7 @@ _MESSAGE: Final = b"keycluster"
 
 
 class Lacking(Exception):
-    """The module accepted the calls, but didn't behave as required."""
+    """The PKCS #11 module accepted a feature test's calls, but didn't behave as required."""
 
 
 def describe(call: DescribeToken) -> Answer:
