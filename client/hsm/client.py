@@ -284,7 +284,7 @@ class HsmClient:
         )
 
     def store(self, content_type: ContentType, content: bytes, attributes: Attributes) -> ObjectInfo:
-        """Stores data, or a public key (SubjectPublicKeyInfo, DER) without its private key."""
+        """Stores a data object or a standalone public key (SubjectPublicKeyInfo, DER) in the HSM cluster."""
         return self._create(
             lambda _connection, creation: StoreObject(creation, attributes, content_type, content),
             link_version=hsm_features.DATA_OBJECTS.since,
@@ -358,7 +358,7 @@ class HsmClient:
         return [results[index] for index in range(len(requests))]
 
     def random_bytes(self, count: int) -> bytes:
-        """Returns bytes from a token's random number generator."""
+        """Returns bytes from an HSM's random number generator."""
         sizes = (min(RANDOM_BYTES_MAX, count - start) for start in range(0, count, RANDOM_BYTES_MAX))
         return b"".join(self._read(GenerateRandom(size)).content for size in sizes)
 

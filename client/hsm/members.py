@@ -1,4 +1,4 @@
-"""The addresses at which a client tries the cluster's members, as the members join, move and leave."""
+"""Keeps a client's list of HSM cluster members' addresses up to date, as the members join, move and leave."""
 
 from collections.abc import Iterable, Sequence
 

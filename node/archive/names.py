@@ -1,4 +1,6 @@
-"""The names of the archive's objects. They describe each object, so that a listing is enough to plan a restore.
+"""The object names in the archive, a region's continuous backup of Raft snapshots and log segments.
+
+Each name describes its object, so that a listing is enough to plan a restore.
 
     REGION-REGIONID/TIMELINE/snapshots/INDEX-TIME-ID-FOLLOWS/NUMBER-of-COUNT.kcpart
     REGION-REGIONID/TIMELINE/changes/SHARD/FIRST-LAST-ID-AFTER.kcchanges
@@ -68,7 +70,7 @@ def parse_part(name: str) -> SnapshotPart | None:
 
 
 def segments_from(first: int) -> str:
-    """Returns the start-after key for listing the archived log segments that begin at index `first` or later."""
+    """Returns the S3 `start-after` value that lists archived Raft log segments beginning at index `first` or later."""
     return f"{CHANGES}{first // SHARD_ENTRIES:012}/{first:016}"
 
 

@@ -68,7 +68,7 @@ class TenantKeys:
     # Writes.
 
     async def make(self, request: MakeKey, request_id: bytes, *, is_additional: bool = False) -> KeyMade:
-        """Creates a key and replicates it. Idempotent: a retry sends the existing key to the members that lack it."""
+        """Creates and replicates an AES key. Idempotent: a retry sends the existing key to the members that lack it."""
         await self._sharing.new_key(
             request.key, request_id=request_id, made_at=self._clock.wall(), is_additional=is_additional
         )
@@ -147,7 +147,7 @@ class TenantKeys:
             return [error] * len(uses)
 
     async def _prepare(self, request: Encrypt | Decrypt) -> Use:
-        """Converts an Encrypt or Decrypt request to an operation for the HSM's token, choosing the key material to use.
+        """Converts an Encrypt or Decrypt request to a call to the cryptographic module, choosing the key material.
 
         Raises `HsmRefusal`.
         """
@@ -169,8 +169,9 @@ class TenantKeys:
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
         """Returns the versions of a key's material that may be used to encrypt. Raises `HsmRefusal` if there are none.
 
-        Keys get new material after `hsm rotate`, because anybody who can decrypt an older backup can read the old
-        material. Once a key's new material is ready for use, its older versions only decrypt.
+        Keys get new material after the cluster's CA and wrapping keys are rotated (`hsm rotate`), because anybody who
+        can decrypt an older backup can read the old material. Once a key's new material is ready for use, its older
+        versions only decrypt.
         """
         if key == KMIP_KEY:
             self._sharing.check_may_create_keys()
@@ -187,7 +188,7 @@ class TenantKeys:
     async def _material_to_encrypt_with(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
         """Chooses a version of the key's material, and counts one encryption against its AES-GCM usage limit.
 
-        Returns the version's name in the token.
+        Returns the version's name in the HSM's cryptographic module.
         """
         for _ in range(2):
             exhausted: list[HsmRefusal] = []

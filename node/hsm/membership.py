@@ -119,8 +119,8 @@ class MembershipCommands:
     async def public_trouble(self) -> str:
         """Returns the reason why this HSM node isn't fully working, or "". The message is safe to show to anybody.
 
-        Errors from the token or the audit log are replaced by fixed messages, because the originals may contain file
-        paths.
+        Errors from the cryptographic module (token) or the audit log are replaced by fixed messages, because the
+        originals may contain file paths.
         """
         if trouble := self.trouble():
             return trouble
@@ -209,7 +209,7 @@ class MembershipCommands:
         )
 
     async def change(self, fact: Fact) -> Spread:
-        """Adds, updates or removes an HSM node, by storing and replicating its officer-signed membership record."""
+        """Adds, updates or removes an HSM node: stores and replicates its administrator-signed membership record."""
         if fact.kind is not FactKind.MEMBER:
             raise HsmRefusal(HsmCode.INVALID, "this is not a member record")
         is_new = NodeId(fact.name.decode(errors="replace")) not in self._sharing.members()
@@ -269,7 +269,7 @@ class MembershipCommands:
     # Requests from other members.
 
     async def introduce(self, public_key: bytes, record: Fact) -> Done:
-        """Stores the officer-signed membership record that a connecting member presents about itself.
+        """Stores the administrator-signed membership record that a connecting member presents about itself.
 
         This lets a new member prove its membership to a node that was down during the join. That node would normally
         hear of the join from its other peers, but those peers may all be lost.

@@ -62,7 +62,7 @@ class _PendingRequest:
 
 
 class HsmServer:
-    """Serves HSM link connections. The listener calls `serve` for each one."""
+    """Serves incoming connections that use the HSM nodes' own protocol. The listener calls `serve` for each one."""
 
     def __init__(self, commands: CommandHandler) -> None:
         self._commands = commands
@@ -114,7 +114,7 @@ class _Connection:
         return b""
 
     async def _carry_out(self, requests: Sequence[Request[Raw]]) -> None:
-        """Executes key operations inline, and starts a task for each other request."""
+        """Executes cryptographic operations, such as Encrypt, inline, and starts a task for each other request."""
         uses: list[tuple[int, Encrypt | Decrypt, bytes]] = []
         key_uses: list[tuple[int, UseKey]] = []
         replies: list[Reply[HsmMessage | Failure]] = []

@@ -1,6 +1,6 @@
 """Decides whether another region may create a replica key in this region, or make a local replica the primary.
 
-By default, both requests are allowed for every account that the operators have listed for the link between the regions.
+By default, both requests are allowed for every account that operators have enabled for replication with that region.
 An account can restrict the requests by creating an IAM role that is named after the other region. Each request is then
 authorised against that role's permissions, although nobody assumes the role. The ARN of the caller in the other region
 plays no part.

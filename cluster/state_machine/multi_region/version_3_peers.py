@@ -1,7 +1,7 @@
-"""Compatibility rules for multi-Region keys that are, or were, shared with a region on release 0.3.0's rules.
+"""Compatibility rules for multi-Region keys that are, or were, shared with a region not yet upgraded from 0.3.0.
 
-Such an older region (region version 3) lists a key's current regions, but keeps no record of removals. So any region
-that is missing from the older region's list must be treated as possibly removed (rule M14 of
+Such an older region ("version 3" in the code) lists a key's current regions, but keeps no record of removals. So any
+region that is missing from the older region's list must be treated as possibly removed (rule M14 of
 docs/internals/decisions/multi-region-keys.md).
 
 This module runs in the upgraded region. `version_3.py` has the rules that run in the older region.
@@ -48,7 +48,7 @@ def possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_conf
 
     `roster` and `other` are two regions' lists of where the key is replicated, each passed with that region's
     configuration of the key. A region is presumed removed if `roster` has it, but `other` originated in release 0.3.0
-    and lacks it. Each such region's entry is yielded with the stage UNLISTED.
+    and lacks it. Each such region's entry is yielded, marked as possibly removed (`Stage.UNLISTED`).
     """
     # If `config` is a later revision of `others_config`, then `other` is merely out of date, and implies no removal.
     if other.horizon and not _descends(config, others_config):
@@ -112,7 +112,7 @@ def check_offer(transition: Transition, key: KeyRecord, report: KeyReport) -> No
 def follows_dropped_primary(key: KeyRecord, report: KeyReport) -> bool:
     """Whether the region that sent `report` would keep obeying a primary that was removed from the multi-Region key.
 
-    That happens if the sender runs with the rules of release 0.3.0 (region version 3), and its configuration of the key
+    That happens if the sender hasn't completed its upgrade from release 0.3.0, and its configuration of the key
     ranks as newer than this region's. That release ignores removals, and always keeps the higher-ranked configuration.
     """
     return report.roster is None and report.config.rank > shared_of(key).config.rank

@@ -191,7 +191,7 @@ class _Replay:
         return Change(self._arn(key), schedule)
 
     def cancel_key_deletion(self) -> Change | None:
-        """Returns the change that repeats CancelKeyDeletion after a restore, which leaves the key disabled.
+        """Returns the change that repeats CancelKeyDeletion after a restore. The change leaves the key disabled.
 
         Normally only revocations of access are repeated. This call is an exception, because the restored region would
         otherwise destroy the key.
@@ -202,7 +202,7 @@ class _Replay:
         return self._changing(key, state=KeyState.DISABLED, deletion_at=None)
 
     def _material(self, key: KeyRecord | None) -> BackingKey | None:
-        """Returns the imported key material that this revocation deletes or expires, or None if `key` lacks it."""
+        """Returns the imported key material to delete or expire again after a restore, or None if `key` lacks it."""
         if key is None or key.imported is None:
             return None
         found = imports.find_material(key, self.body.name or None)
@@ -475,8 +475,8 @@ class _Replay:
     def drop_replica(self) -> Change | None:
         """Returns the change that repeats, after a restore, the removal of a region from a multi-Region key, or None.
 
-        The removal is recorded even if the restored key doesn't list that region. Otherwise a later report from a
-        linked region could add the removed region to the key.
+        The removal is recorded even if the restored key doesn't list that region. Otherwise a later update from a
+        peer region that missed the removal could add the removed region to the key.
         """
         key, region = self._key, self.body.name
         if key is None or key.multi_region is None:

@@ -2,7 +2,7 @@
 
 In two cases, the deletion's own audit record isn't enough, and the key's other records are needed:
 
-- Older records (region version 2) may omit the id of the material. They refer to the key's first material.
+- Records in release 0.2.0's format may omit the id of the material. They refer to the key's first material.
 - A key was rotated after the backup, and then made unusable by deleting the new material. The restored key still works
   with its old material, so it must be disabled instead.
 """
@@ -49,9 +49,11 @@ def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
-    """Returns one audited write's revocations, adjusted for any rotation of imported key material since the backup.
+    """Returns the steps that repeat an audited write, such as DeleteImportedKeyMaterial, after a restore.
 
-    Call it for each write in time order. It tracks each key's imports and rotations in `histories`.
+    The steps are adjusted for any rotation of imported key material since the backup.
+
+    Call this function for each write in time order. It tracks each key's imports and rotations in `histories`.
     """
     record = entry.record
     if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:

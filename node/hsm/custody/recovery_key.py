@@ -81,7 +81,7 @@ def generate_recovery_key(
 def open_recovery_key(
     record: RecoveryKeyFact, shared: OpenRecoveryKey, *, cluster_id: str, ca: bytes, entropy: Entropy
 ) -> RecoveredSecrets:
-    """Decrypts the private keys that a restore needs: the RSA key that opens backups, and the key of the tenant's CA.
+    """Decrypts the private keys that a restore needs: the RSA key that opens backups, and the HSM cluster's CA key.
 
     `shared` is the key that was reconstructed from the custodians' secret shares. Raises `RecordRefused` unless those
     shares were created for this cluster and CA.

@@ -267,7 +267,7 @@ def find(attributes: Iterable[Attribute], name: str, index: int = 0) -> Attribut
 
 
 def with_value(attributes: tuple[Attribute, ...], name: str, value: Item) -> tuple[Attribute, ...]:
-    """Sets a single-instance attribute on the server's behalf, without checking the client's access."""
+    """Sets a single-instance KMIP attribute on the server's behalf, even one that clients may not set."""
     return (*(each for each in attributes if each.name != name), attribute(name, value))
 
 

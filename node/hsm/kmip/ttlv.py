@@ -203,7 +203,7 @@ def decode(content: bytes) -> Item:
 
 
 class _Decoder:
-    """Decodes one message, and counts its items."""
+    """Decodes one TTLV message, and limits the number and nesting depth of its items."""
 
     def __init__(self, content: bytes) -> None:
         self._content = content

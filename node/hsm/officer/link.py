@@ -32,7 +32,7 @@ class OfficerHooks:
 
 
 class OfficerLink(HsmLink):
-    """The officer's connection to one member."""
+    """The administrator's connection to one HSM node."""
 
     def __init__(self, stream: ByteStream, *, cluster_id: str, hooks: OfficerHooks) -> None:
         super().__init__(stream)
@@ -42,7 +42,7 @@ class OfficerLink(HsmLink):
         """Whether to collect the officers' approvals for a request that needs them, instead of raising `HsmRefusal`."""
 
     async def ask(self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None) -> M:
-        """Sends a request and returns its response, collecting the officers' approvals if the member demands them.
+        """Sends a request and returns its response, collecting M-of-N approvals if the HSM node demands them.
 
         The wait for approvals doesn't count against the deadline. Raises `HsmRefusal`, `LinkLost` or `ApprovalFailed`.
         """

@@ -68,7 +68,7 @@ async def compare_suspended(
 
 
 def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]:
-    """Describes each key, deletion or other update that `source` has and `replica` lacks, for the officer."""
+    """Describes each key, deletion or other update that `source` has and `replica` lacks, for the administrator."""
     texts = (
         describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(_subject(record))
         for record in filter(replica.lacks, source.facts.values())

@@ -75,7 +75,7 @@ class HsmLog:
         """The reason why the log can't be written, or ""."""
 
     def put(self, entry: LogEntry) -> None:
-        """Queues an entry. The caller must await `kept` before it sends the response."""
+        """Queues a request's audit entry. Before responding, the caller must wait for the disk sync with `kept`."""
         self._batch.entries.append(entry)
         self.counts[entry.operation, entry.outcome] += 1
 

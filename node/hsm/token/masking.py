@@ -1,9 +1,9 @@
-"""Identifies and serialises masking keys, under which a cluster's tokens wrap all other keys for replication.
+"""Identifies and serialises masking keys, under which a cluster's HSMs wrap all other keys for replication.
 
-They are serialised for another token or for a backup (docs/internals/formats.md, "Masking keys").
+Masking keys are serialised for another HSM or for a backup (docs/internals/formats.md, "Masking keys").
 
 Each CA rotation adds a new set of masking keys, called a *generation*. New keys are wrapped under the current
-generation. Existing keys can't be rewrapped, because they can't be extracted from the token. So the token also keeps
+generation. Existing keys can't be rewrapped, because they can't be extracted from the HSM. So the HSM also keeps
 all earlier generations, to unwrap the copies that were made under them.
 """
 
