@@ -130,7 +130,7 @@ class HsmMessage(Struct, frozen=True, array_like=True, gc=False):
 
 
 class HsmRequest(HsmMessage, frozen=True, gc=False):
-    """The base class of requests."""
+    """The base class of requests to an HSM node."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER,)
     """The roles that may send this request. If empty, any client with a valid certificate may."""
@@ -176,8 +176,8 @@ class Spread(HsmMessage, frozen=True, gc=False):
     """The response to an update of an HSM cluster. It lists the members that haven't acknowledged the update.
 
     If a crypto user revokes or deletes something, this response also means that the update is durable (normally, on
-    disk in two AZs). Otherwise the user gets the error `TOO_FEW_COPIES`. The cluster's administrator gets this response
-    in both cases, because the administrator's client can itself forward the update to the members in `missing`.
+    disk in two AZs). If it isn't durable, the user gets the error `TOO_FEW_COPIES`. The cluster's administrator gets
+    this response even then, because their client can itself forward the update to the members in `missing`.
     """
 
     missing: tuple[NodeId, ...] = ()

@@ -1,4 +1,4 @@
-"""An archive in a directory that all nodes share."""
+"""An archive of a region's snapshots and Raft log, in a directory that all nodes share."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -20,7 +20,7 @@ RESERVE_SHARE: Final = 10
 
 
 def open_archive(place: Path | Bucket, environment: Environment) -> ObjectStore:
-    """Opens a directory or a bucket, without accessing it yet. Raises `ObjectStoreUnfit`."""
+    """Opens a directory or a bucket, without accessing it yet. Raises `ObjectStoreUnfit` if it is misconfigured."""
     if isinstance(place, Bucket):
         return environment.open_bucket(place)
     return DirectoryArchive(place, environment.archive_disk or environment.disk)

@@ -20,7 +20,7 @@ log = structlog.get_logger(__name__)
 
 
 class ChainChecker:
-    """Checks that the newest snapshot and all later segments exist, and reads each of them back once."""
+    """Checks that the archive has the newest snapshot and all later log segments, and reads each of them back once."""
 
     def __init__(self, helpers: Helpers) -> None:
         self._helpers = helpers

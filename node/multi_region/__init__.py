@@ -1,1 +1,1 @@
-"""Exchanges the state of multi-Region keys over links (docs/internals/decisions/multi-region-keys.md)."""
+"""Exchanges the state of multi-Region keys between regions (docs/internals/decisions/multi-region-keys.md)."""

@@ -209,7 +209,7 @@ class ObjectTable:
         return None
 
     def _persist(self, session: int, created: Pkcs11Object, own: Chosen) -> int:
-        """Stores a certificate, a public key without its private key, or a data object in the HSMs."""
+        """Stores a certificate, a data object or a standalone public key in the HSMs."""
         others = {key: value for key, value in own.items() if key != CKA.VALUE}
         attributes = templates.stored_attributes(others, {}, is_session_key=False)
         if created.object_class is CKO.CERTIFICATE:

@@ -1,4 +1,4 @@
-"""The commands and operations for multi-Region keys."""
+"""The requests with which users and operators manage a multi-Region key's primary and replicas."""
 
 from typing import ClassVar, Final
 

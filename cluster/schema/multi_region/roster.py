@@ -95,7 +95,7 @@ class Roster(Record, frozen=True):
         """Returns the regions that were removed from the multi-Region key, each with the id of its removal.
 
         The id is 0 if the removal is only presumed. Release 0.3.0 kept no record of removals, so a region is presumed
-        removed if a primary on that release's rules no longer lists it.
+        removed if the key's primary region still behaves as in that release and no longer lists it.
         """
         unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
         return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}

@@ -145,8 +145,9 @@ def _known_replica_identity(key: KeyRecord, region: str) -> tuple[str, int, int]
 def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
     """Saves the result of merging another region's update into a multi-Region key. Returns any event to audit.
 
-    `key` is the record before the merge. An empty new replica is deleted instead if the primary has abandoned its
-    creation. `may_decide` allows the local replica to accept or refuse a pending request to become the primary.
+    `key` is the record before the merge. A new replica without key material is deleted instead if the primary has
+    abandoned its creation. `may_decide` allows the local replica to accept or refuse a pending request to
+    become the primary.
     """
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:

@@ -147,9 +147,9 @@ class IamReplay:
     def _without_group(self, *, is_member: bool) -> Change | None:
         """Returns the change that repeats, after a restore, the loss of access from joining or leaving an IAM group.
 
-        In both cases the user ends up outside the group, with the group's Deny statements as inline policies. Pass
-        `is_member=True` for RemoveUserFromGroup, and False for AddUserToGroup. Returns None if the restored state
-        already reflects that call.
+        Joining adds the group's Deny statements, and leaving removes its Allow statements. So in both cases the user
+        ends up outside the group, with its Deny statements as inline policies. Pass `is_member=True` for
+        RemoveUserFromGroup, and False for AddUserToGroup. Returns None if the restored state already reflects the call.
         """
         user, group = self._holder, find_holder(self.state, self._account, "group", self.body.name)
         if not isinstance(user, UserRecord) or group is None or (group.unique_id in user.groups) is not is_member:

@@ -1,4 +1,4 @@
-"""The arguments of `keycluster hsm …`, the tenant's commands for dedicated HSMs.
+"""The arguments of `keycluster hsm …`, the commands for dedicated HSMs.
 
 Except for `hsm run`, `hsm kmip-key` and a crypto user's commands, they are run by the cluster's administrator, and need
 the directory with the cluster's CA (the tenant directory) and its passphrase. `init`, `join` and `renew` run on the

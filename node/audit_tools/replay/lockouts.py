@@ -111,8 +111,9 @@ class _Revocation(NamedTuple):
 def find_lockouts(writes: Sequence[Write], *, restore_time: datetime) -> list[Lockout]:
     """Returns the principals that lose access after a restore, which repeats revocations but not new permissions.
 
-    Principals that are sure to lose access are listed before those that only might. The caller must first have sent the
-    writes' revocations to the restored region as a dry run, to find out which revocations change anything.
+    Principals that are sure to lose access are listed before those that only might. `writes` are audited API calls.
+    The caller must first have replayed those that revoked access, as a dry run in the restored region, to find out
+    which of them change anything.
     """
     history = _History()
     for write in writes:

@@ -60,9 +60,9 @@ _Found = list[tuple[Step, dict[_Name, _Entity | None]]]
 
 
 def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...] | Ambiguous]:
-    """Returns each audited write's revocations, with the names of users, roles and groups replaced by unique ids.
+    """Returns, for each audited write, the steps that revoke the same access again after a restore.
 
-    `entries` must be in time order.
+    In the steps, unique ids replace the names of users, roles and groups. `entries` must be in time order.
     """
     history = _History()
     found = [history.add(entry) for entry in entries]
@@ -84,8 +84,8 @@ class _History:
     def add(self, entry: Entry) -> _Found:
         """Updates the history of IAM names with an audited write. Call it for each write, in time order.
 
-        Returns the write's revocations. Each revocation is paired with the users, roles and groups that it referred to
-        at the time of the write.
+        If the write revoked access, returns the steps that revoke it again after a restore. Each step is paired with
+        the users, roles and groups that it referred to at the time of the write.
         """
         verb, name = _verb_and_name(entry.record)
         noun = name[1]
@@ -167,9 +167,9 @@ class _History:
         return first if all(other is first for other in others) else None
 
     def resolved(self, found: _Found) -> tuple[Step, ...] | Ambiguous:
-        """Returns an audited write's revocations, with the names of IAM identities replaced by their unique ids.
+        """Returns the steps in `found`, which revoke access again after a restore, with IAM names replaced by ids.
 
-        Returns `Ambiguous` instead if repeating one of the revocations after a restore could affect the wrong identity.
+        Returns `Ambiguous` instead if one of the steps could affect the wrong identity.
         """
         steps = []
         for step, named in found:

@@ -1,8 +1,8 @@
 """Backups, quorum approval and rotation of an HSM cluster (docs/hsm/).
 
-quorum_record.py    reads the stored quorum
+quorum_record.py    reads which M of N officers (administrators) must approve a request
 descriptions.py     describes a request to the officers who approve it
-quorum.py           a member's gate for the officer's requests
+quorum.py           enforces that approval on an HSM node
 recovery_key.py     generates and opens the recovery key
 backup_format.py    the backup file
 snapshots.py        takes the snapshot for a backup

@@ -71,7 +71,7 @@ def name_of(header: BackupHeader) -> str:
 
 
 async def list_backups(store: ObjectStore, directory: str, *, start: str = "") -> list[ListedBackup]:
-    """Lists a member's backups in order, from the name `start` on. Raises `ObjectStoreFailed`."""
+    """Lists an HSM node's backups in order, from the name `start` on. Raises `ObjectStoreFailed`."""
     found, after = [], start[:-1]
     while True:
         names = await store.names(directory, after=after, count=NAMES_MAX)

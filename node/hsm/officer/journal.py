@@ -145,9 +145,10 @@ def copy_journal(source: Path, target: Path, *, disk: Disk) -> None:
 
 
 def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
-    """Reads the HSM administrator's journal of backups, revocations and deletions from the directory `tenant`.
+    """Reads the HSM administrator's journal of backups, revocations and deletions.
 
-    Blocking. Raises `ValueError`, with a message for the administrator, if a line is malformed.
+    `tenant` is the directory that holds the journal. Blocking. Raises `ValueError`, with a message for the
+    administrator, if a line is malformed.
     """
     path, entries = tenant / JOURNAL_NAME, []
     for number, line in enumerate((disk.read(path) or b"").splitlines(), start=1):

@@ -1,4 +1,4 @@
-"""The transaction with which a member switches to a new CA (docs/internals/decisions/hsm-rotation.md)."""
+"""The transaction with which an HSM node switches to a new CA (docs/internals/decisions/hsm-rotation.md)."""
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -133,7 +133,7 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether a record must be quarantined after a CA rotation, because it may have been made with a stolen CA key.
+    """Whether a replicated record must be quarantined after a CA rotation, as possibly made with a stolen CA key.
 
     That is the case if this HSM node missed the rotation, and the peer that later told it of the rotation (`source`)
     doesn't have the same record.
@@ -220,7 +220,9 @@ class AdoptionLock:
 
     @asynccontextmanager
     async def adopting(self, *, is_discarding: bool) -> AsyncIterator[None]:
-        """Holds the lock exclusively while this HSM node switches to a new CA. Waits for running record merges first.
+        """Holds the lock exclusively while this HSM node switches to a new CA.
+
+        First waits for any merges of replicated records to finish.
 
         Pass `is_discarding` if the node missed the CA rotation. The tasks that serve the node's connections are then
         cancelled. The caller may be one of those tasks, so the `with` block is shielded from cancellation.

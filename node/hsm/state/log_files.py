@@ -30,7 +30,7 @@ _COUNTED: Final = HASH_BYTES + 8
 
 
 class LogEntry(Struct, frozen=True, array_like=True, gc=False):
-    """A request and its outcome. Never contains payloads, passwords or keys."""
+    """A request and its outcome, in an HSM node's audit log. Never contains payloads, passwords or keys."""
 
     at: int
     """Nanoseconds since the epoch, by the node's clock."""
@@ -124,7 +124,7 @@ class LogChecker:
         limit."""
 
     def take(self, name: str, content: bytes) -> Iterator[LogEntry]:
-        """Verifies a file and yields its entries. Raises `LogDamaged`."""
+        """Verifies the log's next file and yields its entries. Raises `LogDamaged`."""
         for frame in read_frames(content):
             if frame.hash == self.head:  # A duplicate, written because the first write reported an error.
                 continue

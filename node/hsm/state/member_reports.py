@@ -29,7 +29,7 @@ class MemberReport(Struct, frozen=True, array_like=True):
 
 
 async def write_report(sharing: ReplicatedState) -> Fact:
-    """Stores a new record of this member's link protocol version. Raises `HsmRefusal` if the disk is full."""
+    """Stores a new record of this member's HSM link protocol version. Raises `HsmRefusal` if the disk is full."""
     content = msgspec.msgpack.encode(MemberReport(HSM_LINK_VERSION))
     return await sharing.say(FactKind.OBJECT, MEMBER_REPORT + sharing.me.node.encode(), content)
 
@@ -42,7 +42,7 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
 def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s: int = 0) -> list[Fact]:
     """Signs, but doesn't store, a record that revokes a permission, such as access to a shared key.
 
-    Returns a list with that one record, or an empty list if any HSM node may run a release without such records.
+    Returns a list with that one record. The list is empty if any HSM node might be too old to support such records.
     """
     versions = {reported_version(sharing, node) for node in sharing.others()}
     if sharing.store.link_version >= hsm_features.INTRODUCTIONS.since:
@@ -55,7 +55,7 @@ def new_restriction(sharing: ReplicatedState, permission: Permission, *, until_s
 
 
 async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerConnections) -> str:
-    """Returns a message that names the members which may be older than `version` of the HSM link protocol, or "".
+    """Returns a message that names the members which might not support `version` of the HSM link protocol, or "".
 
     Each member is asked for its version, because it may have been downgraded. If a member doesn't respond, the version
     that it last reported counts.

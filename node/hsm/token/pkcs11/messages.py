@@ -41,7 +41,7 @@ class PinRefused(TokenFailed):
 
 
 class Refusal(Struct, frozen=True, array_like=True):
-    """A `TokenError`, serialised for the pipe."""
+    """A `TokenError`, serialised so that a PKCS #11 worker process can send it to the HSM node."""
 
     kind: str
     text: str
@@ -67,7 +67,7 @@ def values(answer: Sequence[bytes | Refusal]) -> Sequence[bytes]:
 
 
 class Call(Struct, frozen=True, array_like=True, tag=True):
-    """Base class of requests to a worker process."""
+    """Base class of requests to a worker process that loads a PKCS #11 module."""
 
     seconds: ClassVar[float] = 10.0
     """Timeout of the call. After it, the module is assumed to hang and its process is killed."""
@@ -78,7 +78,7 @@ class Call(Struct, frozen=True, array_like=True, tag=True):
 
 
 class MakeToken(Call, frozen=True):
-    """Initialises the module's first free token, unless a token with this label and officer PIN already exists."""
+    """Initialises the module's first free token, unless one with this label and security officer PIN already exists."""
 
     seconds: ClassVar[float] = 120.0
 
@@ -193,7 +193,7 @@ class RandomBytes(Call, frozen=True):
 
 
 class HasMaskingKey(Call, frozen=True):
-    """Asks whether the token has a masking key, which wraps keys for replication. An empty response means no."""
+    """Asks whether the token has the masking (key-wrapping) key `id_`. The response is empty if it doesn't."""
 
     id_: MaskingKeyId = FIRST_MASKING_KEY
 
