@@ -116,8 +116,8 @@ class MemberFact(Struct, frozen=True, array_like=True):
 class SuspensionFact(MemberFact, frozen=True, array_like=True):
     """A membership record that can suspend an HSM node: the node leaves the cluster and stops serving, but keeps keys.
 
-    A node that predates version 4 of the HSM link protocol treats a suspension as an ordinary removal, and destroys its
-    keys.
+    A node that predates version 4 of the HSM link protocol treats a suspension as an ordinary removal, and
+    destroys its keys.
     """
 
     is_suspended: bool = False
@@ -171,7 +171,7 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
 
     @property
     def link_version(self) -> int:
-        """The oldest version of the HSM link protocol in which a client can decode this object, and so can list it."""
+        """The oldest version of the HSM link protocol with which a client can decode this object in a listing."""
         return self.key_type.link_version if self.key_type else 2 if self.is_certificate else 3
 
     def __repr__(self) -> str:

@@ -182,7 +182,7 @@ class Destination:
         return is_in_log and stored.term(view.applied_index) == view.applied_term
 
     async def record(self, command: CommandBody) -> bool:
-        """Proposes a Raft command that updates the archive's record, and returns whether it is known to have succeeded.
+        """Proposes a Raft command that updates the archive's metadata. Returns whether it is known to have succeeded.
 
         Returns False after a timeout or a rejection, for example because another node recorded its upload first.
         """

@@ -1,4 +1,4 @@
-"""Tracks the problems of all multi-Region keys, for `status` and metrics.
+"""Tracks multi-Region key problems, such as regions that disagree about a key's replicas, for `status` and metrics.
 
 A key's problems depend on the links between regions as well as on the key, so the replicated state has no index of
 problems. Instead, each node scans all keys at start-up and whenever a link changes. Between scans, the node rechecks

@@ -130,7 +130,7 @@ def activate_link(transition: Transition, body: ActivateRegionLink) -> None:
 
 
 def update_linked_region(transition: Transition, body: UpdateLinkedRegion) -> None:
-    """Stores the accounts and addresses that a linked region has reported, unless a later report is stored already."""
+    """Stores a peer region's report of its addresses and replicated accounts, unless a later report is stored."""
     link, new = _existing(transition, body.peer_region), body.peer
     _check_peer(new)
     old = link.peer
@@ -151,9 +151,10 @@ def note_comparison(transition: Transition, body: NoteComparison) -> None:
 
 
 def hold_links(state: StateWriter) -> None:
-    """Pauses all links to other regions until an operator confirms each of them.
+    """Pauses all replication links to other regions until an operator confirms each of them.
 
-    It is called after a restore or recovery, in which this region may have lost writes.
+    It is called after a restore from a backup or a recovery from a lost quorum, in which this region may have lost
+    writes.
     """
     for link in load_links(state):
         if link.is_open:

@@ -76,7 +76,8 @@ The change of primary itself may take any time.
 def check_primary(transition: Transition, key: KeyRecord) -> None:
     """Raises KmsError unless the key is a multi-Region primary that is up to date.
 
-    Only such a key may change the properties that all regions share.
+    Only such a key may change the properties that all regions share. A primary may be out of date after a restore from
+    a backup, or if the key's regions disagree about a replica.
     """
     if not is_primary(key):
         raise UnsupportedOperationException(f"{transition.arn(key)} is not a multi-region primary key.")
@@ -240,7 +241,7 @@ def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
 
 
 def promote_replica(transition: Transition, body: PromoteReplica) -> admin.PromoteReplicaResponse:
-    """Makes a replica the primary. Idempotent."""
+    """Forces this region's replica key to become the primary, for use when the primary's region is lost. Idempotent."""
     key = _multi_region_key(transition, body.key_id)
     promoted = upgraded(key, transition.region)
     shared, arn = shared_of(promoted), transition.arn(key)
@@ -305,8 +306,9 @@ def _may_start_deletion(transition: Transition) -> bool:
     """Whether an operator's removal of a key's last replica may start the waiting period for deleting the primary.
 
     A primary in PendingReplicaDeletion normally starts that period once it has no replicas. Removing a replica needs no
-    approval, so an operator could use it to destroy a key's last copy. This check keeps operators from bypassing M-of-N
-    approval or their access key's restrictions in that way (docs/internals/decisions/custody.md, rule C1).
+    approval, so an operator could use it to destroy a key's last copy. The result is False if, for example, the
+    region requires M-of-N approval or the operator's access key is restricted (docs/internals/decisions/custody.md,
+    rule C1).
     """
     if transition.version < features.CUSTODY.since:
         return True

@@ -25,7 +25,8 @@ _PROVENANCES_MAX: Final = 2
 def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
     """Builds the message that describes this region's copy of a multi-Region key to the region `to`.
 
-    `version` is this region's feature version.
+    `version` is the version that this region has been upgraded to, which determines the features that the message may
+    use.
     """
     shared = shared_of(key)
     return KeyReport(
@@ -47,7 +48,7 @@ def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
 def _reported_config(shared: MultiRegion) -> KeyConfig:
     """Returns a multi-Region key's configuration (its primary, regions and current material) to send to other regions.
 
-    A region that was removed from the key must not influence the others. It gets a placeholder to send instead, which
+    If this region was removed from the key, it must not influence the others. The result is then a placeholder, which
     never replaces a recipient's real configuration.
     """
     if shared.roster is None or shared.is_member:

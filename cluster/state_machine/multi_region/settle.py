@@ -87,9 +87,9 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
     """Returns the multi-Region key with `config.members` rebuilt from its record of added and removed regions.
 
-    On a primary key, a change also creates a new revision of the configuration, and may cancel a pending rotation.
-    `may_configure=False` prevents both. Pass it while this region catches up after a restore, because other regions may
-    have a later revision than the backup.
+    On a primary key, a change to that list of regions also creates a new revision of the configuration, and may cancel
+    a pending rotation. `may_configure=False` prevents both. Pass it while this region catches up after a restore,
+    because other regions may have a later revision than the backup.
     """
     shared = shared_of(key)
     if shared.roster is None:
@@ -114,9 +114,9 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
 def obtainable_pending(key: KeyRecord) -> bytes:
     """Returns the id of a pending rotation's new key material, or b"" if this region doesn't have that material.
 
-    Use it to update `config.pending` when a region leaves a multi-Region key, because that region may have had the only
-    copy of the material. Storing b"" cancels the rotation. No data is lost, because pending material hasn't encrypted
-    anything yet.
+    A region that is removed from a multi-Region key may have had the only copy of that material. So after a removal,
+    store the result in `config.pending`, where b"" cancels the rotation. No data is lost, because pending material
+    hasn't encrypted anything yet.
     """
     pending = shared_of(key).config.pending
     return pending if key.backing_key(pending) is not None else b""
@@ -190,7 +190,8 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
 def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
     """Returns the multi-Region key without the entries of `disputes` that no longer apply.
 
-    Each entry warns that a region which shouldn't have the key may get its material through a third region.
+    Each entry warns that another region may be sharing the key's material with a third region that this one has removed
+    from the key, or never added.
     """
     shared = shared_of(key)
     if not shared.disputes or shared.roster is None:
@@ -206,10 +207,10 @@ def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
 
 
 def _note_lost_copy(key: KeyRecord, before: KeyRecord) -> KeyRecord:
-    """Returns the multi-Region key, marked for a warning if its last copy in another region has just been lost.
+    """Returns the multi-Region key, with `lost_copy` set if its last copy in another region has just been lost.
 
-    The mark names the region that had that copy. A copy that was deleted on purpose causes no mark. The mark is cleared
-    once another copy exists.
+    `lost_copy` names the region that had that copy, and triggers a warning. A copy that was deleted on purpose doesn't
+    count as lost. The field is cleared once another copy exists.
     """
     shared = shared_of(key)
     if shared.roster is None or _other_copies(shared):

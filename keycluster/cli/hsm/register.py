@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 def register(options: argparse.Namespace, output: Output) -> None:
     """Registers the HSM cluster with a region.
 
-    It fetches the member list, and then calls the region. Each step runs its own event loop.
+    It fetches the list of the HSM cluster's nodes, and then sends the list to the region. Each step runs its own event
+    loop.
     """
 
     async def learn(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[Officer, Environment]:

@@ -73,7 +73,7 @@ def _no_steps(_record: WriteRecord) -> Iterable[Step]:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Says how the replay after a restore treats the audit records of one API operation."""
+    """Says whether and how to repeat the audited calls of one API operation, if a restore from a backup undid them."""
 
     effect: Effect
     steps: Steps = _no_steps
@@ -160,9 +160,9 @@ def _delete_material(record: WriteRecord) -> Iterable[Step]:
 def _import_material(record: WriteRecord) -> Iterable[Step]:
     """Converts an ImportKeyMaterial audit record into the steps to replay after a restore from a backup.
 
-    The import itself can't be replayed, because audit records contain no key material. The steps affect only material
-    that is in the backup. If that material was deleted and then reimported, they keep the deletion from being replayed.
-    They also apply the import's expiry date, if any, which may be earlier than the date in the backup.
+    The import itself can't be replayed, because audit records contain no key material. But the backup may have the same
+    material from an earlier import. The steps keep a deletion between the two imports from being replayed. They also
+    apply the later import's expiry date, if any, which may be earlier than the date in the backup.
     """
     if record.parameters.get("validTo") is None:
         return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]

@@ -73,7 +73,7 @@ _WRITES: Final = (
 
 
 class ApplicationCommands:
-    """Handles the requests about crypto users and their keys, and enforces per-user rate limits on uses and writes."""
+    """Handles requests about crypto users and their keys, and rate-limits each user's key operations and writes."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class ApplicationCommands:
         }
 
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
-        """Raises `HsmRefusal` if an application's access is revoked, or if it exceeds a rate limit."""
+        """Raises `HsmRefusal` if the client's access as a crypto user is revoked, or the user exceeds a rate limit."""
         self.users.check(client)
         if kind in _WRITES and not self._writes[client.user].take(1):
             raise HsmRefusal(HsmCode.THROTTLED, f"a crypto user may make {WRITES_PER_SECOND} updates per second")

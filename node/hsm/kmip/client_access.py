@@ -47,8 +47,8 @@ class ClientAccess:
     async def check(self, client: KmipClient) -> None:
         """Rejects a client that is blocked or whose certificate is revoked.
 
-        Records each certificate at its first use, so that the officer can also list certificates that were issued
-        offline.
+        Records each certificate at its first use, so that the HSM administrator can also list certificates that were
+        issued offline.
         """
         certificate = client.certificate
         if certificate is not None and not self._sharing.is_removed:
@@ -144,10 +144,10 @@ class ClientAccess:
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
     async def _upgrade_advice(self) -> str:
-        """Returns a message that names any HSM nodes too old to enforce certificate revocations, or else "".
+        """Returns a message naming the HSM nodes to upgrade before a certificate can be revoked, or "" if none.
 
-        Also returns "" if this node already stores a revocation. An old node can't decode revocations, and stops
-        replicating at the first one. So old nodes are stuck already, and a further revocation does no more harm.
+        A node on an old release can't decode revocations, and stops replicating at the first one. Further revocations
+        do no more harm, so this always returns "" once this node stores a revocation.
         """
         if self._store.has_revocations:
             return ""

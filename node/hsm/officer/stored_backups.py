@@ -50,7 +50,7 @@ async def read_stored(store: ObjectStore, name: str) -> FoundBackup:
 async def newest_backups(
     store: ObjectStore, *, cluster_id: str = "", members: Collection[str] = ()
 ) -> list[FoundBackup]:
-    """Returns the newest backup of each member, newest first. Raises `BackupInvalid` or `ObjectStoreFailed`."""
+    """Returns the newest backup of each HSM node, newest first. Raises `BackupInvalid` or `ObjectStoreFailed`."""
     if not cluster_id:
         clusters = [each[:-1] for each in await store.folders("") if CLUSTER_ID_PATTERN.fullmatch(each[:-1])]
         if not clusters:
@@ -95,8 +95,9 @@ def merge_backups(
 ) -> tuple[OpenBackup, list[str]]:
     """Merges the HSM nodes' newest backups for a restore. Returns the result and the names of the backups used.
 
-    `found` must begin with the newest backup. Outdated backups are skipped. So are the backups of removed nodes, unless
-    `are_chosen` says that the administrator selected the nodes explicitly.
+    `found` must begin with the newest backup. Backups are skipped if they use a different recovery key than the newest,
+    or predate the cluster's last restore. So are the backups of removed nodes, unless `are_chosen` says that the
+    administrator selected the nodes explicitly.
 
     Raises `BackupInvalid` if the newest backup would be skipped, or if skipping one could lose data that the
     administrator hasn't agreed to discard.
@@ -133,7 +134,7 @@ def _check_redundant(backup: FoundBackup, opened: OpenBackup | None, merged: Mem
     """Raises `BackupInvalid` if leaving `backup` out of a restore could lose a key or an update.
 
     `opened`, the decrypted backup, is compared with `merged`, the records that will be restored. If the backup is
-    encrypted to an earlier key and couldn't be decrypted, `opened` is None and the check always fails.
+    encrypted to an earlier recovery key and couldn't be decrypted, `opened` is None and the check always fails.
     """
     give_up = "To restore without it, name only the other members with --member"
     if opened is None:

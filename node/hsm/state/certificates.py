@@ -82,7 +82,7 @@ class ClientCertificate:
 
 
 def recorded_certificate(record: Fact) -> ClientCertificate | None:
-    """Returns the certificate in a record, or None if the record holds something else."""
+    """Returns the KMIP client certificate in a replicated record, or None if the record holds something else."""
     if record.kind is not FactKind.OBJECT or not record.name.startswith(RECORD_PREFIX):
         return None
     try:
@@ -109,7 +109,8 @@ def is_revoked(certificate: ClientCertificate, lookup: Lookup) -> bool:
 def requested_key(request: bytes) -> bytes:
     """Returns the public key (SubjectPublicKeyInfo, DER) of a PKCS #10 request in DER or PEM.
 
-    The request's subject and extensions are ignored, because the officer names the client. Raises `CertificateRefused`.
+    The request's subject and extensions are ignored, because the HSM administrator chooses the KMIP client's name.
+    Raises `CertificateRefused`.
     """
     load = x509.load_pem_x509_csr if b"-----BEGIN" in request else x509.load_der_x509_csr
     try:

@@ -30,7 +30,7 @@ CLOSED: Final = 2
 
 
 class RotationAttempts:
-    """Tracks attempts to rotate the CA, and blocks joins and other rotations while one is open.
+    """Tracks attempts to rotate the HSM cluster's CA. An unfinished attempt blocks new nodes and other rotations.
 
     Methods may raise `HsmRefusal` or `TokenError`.
     """
@@ -58,10 +58,10 @@ class RotationAttempts:
 
     @asynccontextmanager
     async def attempting(self, chain: CaChain) -> AsyncIterator[None]:
-        """Announces a CA rotation to the members that take part, and then runs the block that switches to the new CA.
+        """Announces a CA rotation to the participating HSM nodes, then runs the `with` block that switches the CA.
 
-        By the time the block starts, those members refuse joins, and this member has fetched their membership records.
-        So the rotation can't overlook a new member.
+        By the time the block starts, those nodes let no new node join the cluster, and this node has fetched their
+        membership records. So the rotation can't overlook a new member.
         """
         state, present = self._state, {*chain.rotations[-1].present} - {self._state.me.node}
         record = state.sign(FactKind.ROTATION_ATTEMPT, chain.id, RotationAttempt(chain.generation), version=OPEN)
@@ -83,9 +83,9 @@ class RotationAttempts:
                     await self._others.tell(closed)
 
     async def close_own(self) -> list[Fact]:
-        """Marks this member's unfinished attempts to rotate the CA as ended.
+        """Marks this HSM node's unfinished attempts to rotate the CA as ended.
 
-        Call this only while the member isn't running a rotation, for example at startup.
+        Call this only while the node isn't running a rotation, for example at startup.
         """
         with suppress(HsmRefusal):  # The disk is full. They stay open, which is safe.
             return await self._close([record for record in self._open() if record.origin == self._state.me.node])

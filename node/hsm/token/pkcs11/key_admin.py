@@ -321,7 +321,7 @@ class KeyAdmin:
         return []
 
     def _diagnose_failed_import(self, error: Pkcs11Error, wrapped: bytes, masking_key: _MaskingKey) -> Exception:
-        """Diagnoses a failed import by testing which operations still work.
+        """Returns the exception for a failed key import. Finds the cause by testing what the token can still unwrap.
 
         SoftHSM returns the same error for a wrong key, a full disk and a broken token.
         """

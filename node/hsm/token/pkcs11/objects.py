@@ -196,7 +196,10 @@ class OpenToken:
         return hmac.compare_digest(key.id_[-MARK_BYTES:], self.mark(name, key.id_[:-MARK_BYTES]))
 
     def forget(self, label: str) -> list[int]:
-        """Drops the cached keys with this label, because the module may reuse their handles. Returns the handles."""
+        """Drops the cached keys with this label, and returns their handles.
+
+        Call this when the keys are destroyed, because the PKCS #11 module may then reuse the handles.
+        """
         handles = [key.handle for key in self._found.pop(label, [])]
         self._handles.difference_update(handles)
         return handles
@@ -240,7 +243,7 @@ class OpenToken:
         raise KeyMissing(f"the token has no key {name.hex()}")
 
     def tenant_keys(self) -> set[bytes]:
-        """Returns the names of the AES keys that the token holds for KMS custom key stores.
+        """Returns the names of the AES keys that the PKCS #11 token holds for KMS custom key stores.
 
         Keys that are incomplete, or that somebody other than this node has put into the token, are left out.
         """
