@@ -189,7 +189,7 @@ class RevokeCertificate(HsmRequest, frozen=True, gc=False):
 
 
 class ChangeMember(HsmRequest, frozen=True, gc=False):
-    """Adds, updates or removes a member of the HSM cluster, with a membership record signed by the tenant's CA.
+    """Adds, updates or removes a member of the HSM cluster, with a membership record signed by the cluster's CA.
 
     A member that learns of its own removal destroys its keys before it responds. The exception is a removal that is
     marked as a suspension, after which the member stops serving but keeps its keys. The response (`Spread`) lists the
@@ -264,7 +264,7 @@ class KeysDescribed(HsmMessage, frozen=True, gc=False):
 
 
 class ReadLog(HsmRequest, frozen=True, gc=False):
-    """Reads the next part of the HSM node's log files. The response is a `LogPart`."""
+    """Reads the next part of the HSM node's audit log files. The response is a `LogPart`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 

@@ -1,4 +1,4 @@
-"""Uploads the Raft log's acknowledged entries to the archive, in batches called segments.
+"""Uploads Raft log entries to the archive, in batches called segments, once all serving nodes have applied them.
 
 Normally the leader uploads them. Any other node takes over once a write has waited for `STAND_IN_S`. So archiving
 continues if the leader can't reach the object store, has no `[archive]` setting, or no longer has the entries.
@@ -216,8 +216,8 @@ class SegmentWriter:
     async def _is_settled(self) -> bool:
         """Waits until all serving nodes have applied the Raft log as far as this node has.
 
-        They then know of every archive upload that this node knew of, because uploads are recorded in the log. Returns
-        False after a timeout, or if this node isn't allowed to serve requests.
+        Archive uploads are recorded in the log, so the wait ensures that those nodes know of the previous upload before
+        this node starts the next. Returns False after a timeout, or if this node isn't allowed to serve requests.
         """
         with trio.move_on_after(SETTLED_S_MAX):
             await self._consensus.settled(self._consensus.view.applied_index)
@@ -249,7 +249,8 @@ class SegmentWriter:
     async def _read(self, first: LogIndex) -> SegmentContent | None:
         """Reads the next batch of Raft log entries to archive, starting at the index `first`.
 
-        Returns None if there are no acknowledged entries from there on, or if they were compacted away.
+        Only entries that all serving nodes have applied are read. Returns None if there are none, or if they were
+        compacted away.
         """
         stored, settled = self._source.log, self._consensus.settled_index
         with trio.move_on_after(SETTLED_S_MAX):

@@ -86,7 +86,7 @@ async def explained(error: TokenError, config: HsmConfig, secrets: HsmSecrets | 
 
 
 async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> HsmSecrets:
-    """Verifies the PKCS #11 PINs that the tenant has supplied, and returns the node's secrets with those PINs added.
+    """Verifies the PKCS #11 PINs from the administrator, and returns the node's secrets with those PINs added.
 
     Each PIN is tried only once on the token. Raises `TokenFailed`.
     """

@@ -201,7 +201,7 @@ class PasswordLogins(ABC, Generic[U]):
     # Updates.
 
     async def change_password(self, client: ClientSession, password: str) -> Spread:
-        """Changes the logged-in user's own password. Its sessions continue. Raises `HsmRefusal`."""
+        """Changes the logged-in user's own password. The user's sessions stay open. Raises `HsmRefusal`."""
         async with self._login_turn(client.user):  # So that one user can't fill the queue of password hashes.
             new = await self._passwords.hash(password)
             await self._authorise_change(client)
@@ -243,7 +243,10 @@ class PasswordLogins(ABC, Generic[U]):
         return sorted(name for name in known if self.find(name) is not None)
 
     def _version_time_s(self, _user: U) -> int:
-        """Returns the timestamp for an update of a user's record, in seconds. Of concurrent updates, the later wins."""
+        """Returns the time, in seconds, from which the next version number of a user's record is computed.
+
+        The higher version wins a conflict, so using the time favours the later of two concurrent updates.
+        """
         return self._clock.wall() // SECOND
 
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
@@ -253,7 +256,10 @@ class PasswordLogins(ABC, Generic[U]):
         return max(base.epoch + 1, self._clock.wall())
 
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
-        """Stores the administrator's deletion or password reset of a user, so that no concurrent update can undo it."""
+        """Stores a user's deletion or password reset, so that no concurrent update can undo it.
+
+        Both are actions of the HSM cluster's administrator (the officer).
+        """
         sharing, by_time = self._sharing, self._version_time_s(user) * OFFICER_LEAP - base.version
         account, password = account_permission(base.name, user), password_permission(base.name, user)
         if base.name.startswith(KMIP_CLIENT):  # It has no password, and a `REVOCATION` record ends its certificates.
@@ -355,7 +361,7 @@ class Users(PasswordLogins[UserFact]):
     # Updates by the officer.
 
     async def set_password(self, name: str, password: str) -> Spread:
-        """Sets a user's password for the administrator, creating the user if necessary. Raises `HsmRefusal`."""
+        """Creates a user or resets its password, at the administrator's request. Raises `HsmRefusal`."""
         if name == OFFICER or not name.isprintable():
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
         new = await self._passwords.hash(password)

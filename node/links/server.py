@@ -212,7 +212,8 @@ class LinkServer:
     def _current(self, region: str, session: Session) -> OpenLink:
         """Reloads the link to `region` from the replicated state, for a connection that is already open.
 
-        Raises KmsError if the link was removed or replaced since the handshake, or is paused after a restore.
+        Raises KmsError if the link was removed or replaced since the handshake, or if an operator has yet to confirm
+        the link after this region was restored or recovered.
         """
         link = self._load(region)
         if link is None:

@@ -216,7 +216,7 @@ def data_of(template: Template) -> bytes:
 
 
 def local_object(template: Template, object_class: CKO) -> Pkcs11Object:
-    """Builds an object that exists only in this process: data, a certificate, a public key or a readable secret."""
+    """Builds an object that exists only in this process: data, a certificate, a public key or a secret key."""
     attributes, key = defaults(object_class), None
     if object_class is CKO.CERTIFICATE:
         attributes |= certificate_attributes(certificate_of(template))

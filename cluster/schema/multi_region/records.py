@@ -76,8 +76,8 @@ def rotates_itself(key: KeyRecord) -> bool:
 def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
     """Whether all of the key's replicas have reported that they have the new material of a pending rotation.
 
-    Regions marked as lost are ignored, so that they can't block the rotation. A region can get that mark when an
-    operator forces a replica to become the primary.
+    If an operator has forced a replica to become the primary, the regions that it replaced (`config.lost`) are ignored,
+    so that they can't block the rotation.
     """
     shared = key.multi_region
     if shared is None:
@@ -104,8 +104,8 @@ def material_ids(key: KeyRecord) -> tuple[bytes, ...]:
 def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
     """Returns the ids of the key material versions that this key needn't fetch from other regions.
 
-    These are the versions that the key has, and imported versions of which it knows only the id. Imported material
-    isn't replicated: a caller must import it in each region.
+    These are the versions that the key already has. An imported version counts as soon as its id is known, because
+    imported material is never replicated: the key's owner must import it in each region.
     """
     return tuple(one.id for one in key.backing_keys if one.is_bound)
 
@@ -131,7 +131,7 @@ def may_lack_admissions(state: StateReader) -> bool:
 
 
 def note_resumed(state: StateWriter, now: ClusterTime) -> None:
-    """Records that the region serves again after a restore or recovery."""
+    """Records that the region serves again after a restore from a backup or a recovery from a lost quorum."""
     region = load_region(state)
     if region is not None and region.version >= features.ROSTERS.since:
         store(state, Table.REGION, ONLY_ROW, replace(region, resumed_at=now))

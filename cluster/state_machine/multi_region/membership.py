@@ -1,7 +1,7 @@
 """Updates a multi-Region key's *roster*, the list of regions that share it, from commands and other regions' reports.
 
-A report can change only the entries over which its sender has authority. For example, a removed region can't add itself
-again.
+A report describes the sender's copy of the key. It can change only the entries over which its sender has authority. For
+example, a removed region can't add itself again.
 
 Comments cite the numbered rules of docs/internals/decisions/multi-region-keys.md, and call example regions A, B and C.
 """
@@ -178,7 +178,7 @@ def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
 
     The record (`entry`) is false if it says that the local region (`here`) added the replica, but the local record
     (`known`) disagrees. If this region forwarded it, others would take it as first-hand. So the corrected record says
-    that the replica's region added itself.
+    that the replica's region added itself, a claim that this region doesn't vouch for.
     """
     # M4. Otherwise: B tells C that C has readmitted it. C passes that on, and A believes it as first-hand.
     is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)

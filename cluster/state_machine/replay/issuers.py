@@ -1,7 +1,7 @@
 """Repeats, after a restore, the removal of signing keys or audiences from OIDC issuers and accounts' providers.
 
-Each function returns the change for `revocations.py` to make, or None if the restored state is already at least as
-restrictive.
+Each function returns a callback with which `revocations.py` performs the write, or None if the restored state is
+already at least as restrictive.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ Make = Callable[[Transition], object]
 def narrow_issuer(state: StateReader, body: ReplayRevocation) -> Make | None:
     """Repeats, after a restore from a backup, the later removal of an OIDC issuer's signing keys and audiences.
 
-    The returned change deregisters the issuer if no key or no audience remains. It also deregisters an issuer whose
+    The returned function deregisters the issuer if no key or no audience remains. It also deregisters an issuer whose
     OIDC discovery settings changed after the backup, because the keys that were discovered under the old settings may
     be invalid.
     """
@@ -64,11 +64,11 @@ def deregister_issuer(state: StateReader, body: ReplayRevocation) -> Make | None
 
 
 def narrow_provider(state: StateReader, body: ReplayRevocation) -> Make | None:
-    """Returns the change that repeats, after a restore, a restriction of an account's IAM OIDC provider, or None.
+    """Returns a function that redoes an update of an IAM OIDC provider that a restore undid, or None if not needed.
 
-    The change removes audiences (client ids), deletes the provider or sets a tag. An account without a provider accepts
-    all audiences that are registered for the token issuer. To remove an audience from such an account, the change
-    creates a provider that lists only the remaining audiences.
+    The function removes audiences (client ids), deletes the provider or sets a tag. An account without a provider
+    accepts all audiences that are registered for the token issuer. To remove an audience from such an account, the
+    function creates a provider that lists only the remaining audiences.
     """
     account, url = _account(body), body.target
     issuer, provider = load_issuer(state, url), load_provider(state, account, url)

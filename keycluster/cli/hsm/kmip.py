@@ -250,7 +250,8 @@ def _requested_key(path: Path) -> bytes:
 def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, tenant: Path, out: Path) -> None:
     """Writes a KMIP client's files to `out`. Raises OSError.
 
-    The certificate is first copied to the tenant directory, so that every issued certificate can be listed.
+    The certificate is first copied to the local CA directory (`tenant`), so that every issued certificate can be
+    listed.
     """
     files = {CERTIFICATE: to_pem(certificate.der).encode(), CA: to_pem(ca).encode()}
     if private_key:
@@ -266,7 +267,7 @@ def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, t
 
 
 def _certificates(records: MemberRecords, tenant: Path) -> list[ClientCertificate]:
-    """Returns the KMIP client certificates in the HSM nodes' `records` or in the administrator's directory, `tenant`.
+    """Returns the KMIP client certificates in the HSM nodes' `records` or in the local CA directory (`tenant`).
 
     They are sorted by client name and issue time.
     """

@@ -27,7 +27,7 @@ def has_option(store: RecordStore, account: Account, option: UserOption) -> bool
 def new_key_mechanisms(
     store: RecordStore, owner: Account, key_type: KeyType, usage: int, listed: Sequence[int]
 ) -> tuple[tuple[int, ...], bool]:
-    """Determines a new key's mechanisms, using the options that the administrator has enabled for the key's owner.
+    """Determines a new key's mechanisms, given its owner's per-user options, such as `all-aes-modes`.
 
     Returns the allowed mechanisms, and whether the key may decrypt with RSA PKCS #1 v1.5 padding. Both are fixed when
     the key is created, so enabling an option later doesn't affect existing keys.

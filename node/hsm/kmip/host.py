@@ -1,4 +1,4 @@
-"""The KMIP server's access to its HSM node: the token, the log and the node's readiness."""
+"""The KMIP server's access to its HSM node: the token, the audit log and the node's readiness."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -81,7 +81,7 @@ class KmipHost:
         return await self._use(Encrypt(KMIP_KEY, content, aad))
 
     async def decrypt(self, content: bytes, aad: bytes) -> bytes:
-        """Decrypts the output of `encrypt`, from any member."""
+        """Decrypts data that `encrypt` produced on any node of the HSM cluster."""
         return await self._use(Decrypt(KMIP_KEY, content, aad))
 
     def charge(self) -> None:
@@ -97,7 +97,7 @@ class KmipHost:
         return answer.content if isinstance(answer, Content) else b""
 
     async def record(self, client: KmipClient, operation: str, uid: str, outcome: str) -> None:
-        """Logs an operation and waits until the entry is on disk. `outcome` is empty if the operation succeeded."""
+        """Writes an operation to the node's audit log, and waits until it is on disk. `outcome` is empty on success."""
         self._log.put(LogEntry(self._clock.wall(), client.name, client.address, "", operation, uid, "", outcome))
         try:
             await self._log.kept()

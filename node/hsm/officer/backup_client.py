@@ -81,9 +81,9 @@ async def fetch_backup(
 ) -> FetchedBackup:
     """Downloads a backup from one HSM node, after waiting for that node to catch up with all responding nodes.
 
-    Before the download, `on_snapshot(event, backup_id)` is called so that the caller can log the backup. The event is
-    normally `BACKUP`. It is `PARTIAL_BACKUP` if a node didn't respond, or if the nodes disagreed about users,
-    permissions, deletions or the key that encrypts backups.
+    Before the download, `on_snapshot(event, backup_id)` is called so that the caller can note the backup in its local
+    journal. The event is normally `BACKUP`. It is `PARTIAL_BACKUP` if a node didn't respond, or if the nodes disagreed
+    about users, permissions, deletions or the key that encrypts backups.
 
     Raises `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
     """

@@ -173,7 +173,10 @@ async def restore_cluster(
     pins: TokenPins | None = None,
     progress: Callable[[str], None] = lambda _: None,
 ) -> RestoreReport:
-    """Creates a member that has everything in the backup. Raises `OfficerFailed`, `SealError` or `TokenError`."""
+    """Creates the first node of a restored HSM cluster, with everything in the backup.
+
+    Raises `OfficerFailed`, `SealError` or `TokenError`.
+    """
     backup, disk, now = plan.backup, environment.disk, environment.clock.wall()
     tenant, quorum = plan.current_tenant, plan.quorum()
     check_token_kind(config, backup.file)
@@ -276,8 +279,9 @@ async def _add_materials(state: ReplicatedState, now: int) -> int:
 async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalEntry], report: RestoreReport) -> None:
     """Repeats, in a restored cluster, the revocations that the administrator performed after the backup was taken.
 
-    `entries` come from the administrator's journal. Key deletions aren't repeated, but only added to `report`, because
-    recovering a deleted key may be the purpose of the restore.
+    `entries` come from the administrator's journal. They include revoked certificates, deleted users and password
+    resets. Key deletions aren't repeated, but only added to `report`, because recovering a deleted key may be the
+    purpose of the restore.
     """
     objects = {name.hex() for name in (*state.keys, *state.objects.by_name)}
     for entry in entries:

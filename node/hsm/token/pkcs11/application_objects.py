@@ -4,7 +4,7 @@ The label is the key's type and name. As in `objects.py`, CKA_ID has a check val
 by an HMAC that shows that this node stored the key. The proof is:
 
     AES   a nonce and the GCM tag of an empty message
-    HMAC  the start of the HMAC-SHA-256 of a constant, as long as the proof of an AES key
+    HMAC  the start of the HMAC-SHA-256 of a constant, of the same length as the proof of an AES key
     EC    the public key, as a compressed point
     RSA   the SHA-256 digest of the public key, which the private key's attributes contain
 

@@ -24,7 +24,7 @@ def library() -> Path | None:
 
 
 def variables(folder: Path) -> Mapping[str, str]:
-    """Creates a token directory and a configuration file in `folder`. Returns the module's environment variables."""
+    """Creates a token directory and a configuration file in `folder`. Returns SoftHSM's environment variables."""
     tokens, configuration = folder / "tokens", folder / "softhsm2.conf"
     tokens.mkdir(mode=0o700, parents=True, exist_ok=True)
     configuration.write_text(f"directories.tokendir = {tokens}\nobjectstore.backend = file\nlog.level = ERROR\n")
