@@ -143,7 +143,7 @@ async def find_timelines(store: ObjectStore) -> list[Timeline]:
 def follow(index: LogIndex, segments: Sequence[ArchivedSegment]) -> SegmentPath:
     """Returns the longest unbroken chain of log segments that can be replayed on the state at the log index `index`.
 
-    Segments can overlap, because several nodes may upload a successor to the same segment. The region commits one of
+    Segments can overlap, because several nodes may each upload one from the same log index. The region commits one of
     those uploads through Raft, and later segments continue only that one.
     """
     successors: defaultdict[tuple[str, int], list[ArchivedSegment]] = defaultdict(list)

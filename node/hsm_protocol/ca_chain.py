@@ -1,4 +1,4 @@
-"""The tenant's CAs, from the first to the current one (docs/internals/decisions/hsm-rotation.md).
+"""An HSM cluster's CAs, from the first to the current one (docs/internals/decisions/hsm-rotation.md).
 
 Each rotation is a record in which the retired CA signs its successor. A CA's *generation* is the number of rotations
 before it.
@@ -31,7 +31,7 @@ class CaChain:
 
     @classmethod
     def ending_in(cls, ca: bytes, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
-        """Builds the history of the tenant's CAs from the records of CA rotations among `records`.
+        """Builds the history of the HSM cluster's CAs from the records of CA rotations among `records`.
 
         Raises `RecordRefused` unless the last CA in that history is `ca`.
         """
@@ -49,7 +49,7 @@ class CaChain:
 
     @cached_property
     def cas(self) -> tuple[bytes, ...]:
-        """The certificates of all the tenant's CAs, oldest first."""
+        """The certificates of all the HSM cluster's CAs, oldest first."""
         return self.first, *(rotation.ca for rotation in self.rotations)
 
     @property
@@ -66,7 +66,7 @@ class CaChain:
 
     @cached_property
     def ids(self) -> tuple[bytes, ...]:
-        """The ids of all CAs that the tenant has had, oldest first.
+        """The ids of all CAs that the HSM cluster has had, oldest first.
 
         An HSM node sends one of these ids to tell its peers which CA it uses. Nodes on older releases (link protocol
         version 2) know only the first CA and send no id, so the first CA's id is b"".
@@ -115,11 +115,11 @@ class CaChain:
             raise RecordRefused("the record is for a rotation that hasn't happened")
 
     def issuer_of(self, certificate: bytes) -> int | None:
-        """Returns the position of the certificate's issuer among the tenant's CAs (0 is the oldest), or None."""
+        """Returns the position of the certificate's issuer among the HSM cluster's CAs (0 is the oldest), or None."""
         return next((n for n in reversed(range(len(self.cas))) if _is_issued_by(certificate, self.cas[n])), None)
 
     def links(self, generation: int) -> tuple[bytes, ...]:
-        """Returns the cross-certificates that chain CA number `generation` back to the tenant's first CA, number 0.
+        """Returns the cross-certificates that chain CA number `generation` back to the cluster's first CA, number 0.
 
         The newest comes first, as in a TLS certificate chain.
         """

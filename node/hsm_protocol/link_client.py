@@ -1,6 +1,6 @@
 """The client side of the HSM link protocol (`cluster/wire/hsm.py`).
 
-KMS nodes, the officer's CLI and other HSM members all use it. One connection multiplexes any number of concurrent
+KMS nodes, the admin CLI and other HSM members all use it. One connection multiplexes any number of concurrent
 requests. There is no pooling or retry here: failover to other members is up to the caller.
 """
 

@@ -59,7 +59,7 @@ class LinkDown(Exception):
 
 
 class _AttemptFailed(Exception):
-    """A request to one node of the other region has failed.
+    """A request to one node of a linked region has failed.
 
     `is_refusal` is true if the node rejected it for a reason that isn't transient.
     """
@@ -133,9 +133,9 @@ class LinkChannel:
         return response.content
 
     async def ping(self) -> None:
-        """Checks that the other region responds, and exchanges current addresses and replicated accounts with it.
+        """Checks that the linked region responds.
 
-        Raises `LinkDown`.
+        Each region also tells the other its addresses, and the accounts whose keys it replicates. Raises `LinkDown`.
         """
         await self._with_failover(self._exchange_reports)
 

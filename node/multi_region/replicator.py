@@ -226,10 +226,10 @@ class KeyReplicator:
         return response
 
     async def catch_up(self, channel: LinkChannel) -> None:
-        """Fetches the linked region's state of all shared multi-Region keys, for example after a restore from a backup.
+        """Fetches the linked region's state of the multi-Region keys in both regions, for example after a restore.
 
-        A key counts as shared if either region lists it as shared. Each fetched key is also queued for sending, so the
-        linked region learns this region's state too.
+        A key is included if either region lists the other as having a copy. Each fetched key is also queued for
+        sending, so the linked region learns this region's state too.
         """
         region, after = channel.region, ""
         while page := related_keys(self._consensus.view, region, after=after, limit=KEYS_MAX):

@@ -1,8 +1,8 @@
 """The rules of release 0.3.0 (region version 3) for merging another region's state of a multi-Region key.
 
 A region uses these rules until it upgrades to version 4; `merge.py` has the current ones. Under these rules, if two
-regions disagree about a key's configuration, the one with the higher `rank` wins outright, including its list of the
-key's regions.
+regions disagree about a key's configuration, the configuration with the higher version (`rank`) wins outright,
+including its list of the key's regions.
 
 Nodes of release 0.3.0 may apply the same Raft log as this code, so the results must not change.
 """

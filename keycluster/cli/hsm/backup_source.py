@@ -73,7 +73,7 @@ class BackupSource:
 
     @property
     def oldest_s(self) -> int:
-        """The creation time of the oldest of the HSM members' backups that were merged, in seconds since 1970.
+        """The creation time, in Unix seconds, of the oldest of the per-member backups that a restore combines.
 
         Any write after this time may be missing from the restored cluster. The newer backups don't rule that out,
         because they may come from lagging members.

@@ -57,7 +57,7 @@ def token_pins(options: argparse.Namespace) -> TokenPins | None:
 def init(options: argparse.Namespace, output: Output) -> None:
     """Creates an HSM cluster's first member. Raises CommandFailed.
 
-    Also creates the tenant directory, which holds the cluster's CA, unless that directory exists.
+    Also creates the cluster's CA in the directory given by --tenant, unless one is already there.
     """
     generate_files(options, output)
     config, pins, environment = member_config(options), token_pins(options), real_environment()
@@ -119,7 +119,7 @@ def join(options: argparse.Namespace, output: Output) -> None:
 
 
 def renew(options: argparse.Namespace, output: Output) -> int:
-    """Renews an HSM node's certificate. Raises CommandFailed.
+    """Renews an HSM node's certificate, and announces its address if that has changed. Raises CommandFailed.
 
     Returns exit status 1 if another member hasn't acknowledged the node's new address.
     """

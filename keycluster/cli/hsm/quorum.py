@@ -1,4 +1,4 @@
-"""`keycluster hsm quorum …`: sets and shows which M of N officers must approve an HSM cluster's admin commands."""
+"""`keycluster hsm quorum …`: sets and shows which M of N people must approve an HSM cluster's admin commands."""
 
 import argparse
 from typing import Any

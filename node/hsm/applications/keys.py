@@ -3,8 +3,8 @@
 An account is a crypto user, or a KMIP client or group. If an account may not see an object, the object is reported as
 nonexistent. The calling code authenticates the account and writes the audit log.
 
-An account's deletion, revocation or update raises `TOO_FEW_COPIES` if too few HSM nodes have stored it. That check is
-in this module so that it applies to every client protocol.
+If an account deletes, unshares or updates an object, and too few HSM nodes store that write, it gets `TOO_FEW_COPIES`.
+That check is in this module so that it applies to every client protocol.
 """
 
 import hashlib
@@ -144,7 +144,7 @@ class ApplicationKeys:
         return await self._others.may_lack_objects()
 
     def visible(self, account: Account, name: bytes) -> ObjectInfo:
-        """Describes a key, certificate or data object that the HSM user `account` owns, or a key shared with it."""
+        """Describes a key, certificate or data object that the user `account` owns, or a key shared with that user."""
         if owner_of(self._find(account, name)) != account and name not in self._shared.of(account):
             raise _not_found(name)
         return self._describe(account, name)
@@ -160,7 +160,7 @@ class ApplicationKeys:
     ) -> list[ObjectInfo]:
         """Lists a page of the objects that `account` owns, sorted by name, followed by those shared with it.
 
-        If `account` is None, the caller is the cluster's administrator (the officer), and gets all users' objects.
+        If `account` is None, the caller is the cluster's administrator, and gets all users' objects.
         """
 
         def is_listed(name: bytes) -> bool:
@@ -604,11 +604,11 @@ class ApplicationKeys:
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
         """Deletes a key or other object on behalf of its owner, `account`.
 
-        If `account` is None, the caller is the cluster's administrator (the officer). With `force`, the officer can
+        If `account` is None, the caller is the cluster's administrator. With `force`, the administrator can
         delete an object that has CKA_DESTROYABLE false.
 
-        An owner gets `HsmRefusal` if too few HSM nodes have stored the deletion. The officer doesn't get that error,
-        because the officer's client forwards the deletion to further nodes and counts the copies itself.
+        An owner gets `HsmRefusal` if too few HSM nodes have stored the deletion. The administrator doesn't,
+        because the administrator's client forwards the deletion to further nodes and counts the copies itself.
         """
         if account is None or name in self._objects.owned[account]:
             await self._record_names(self._viewers([name]))
@@ -726,7 +726,9 @@ class ApplicationKeys:
 
 
 def _object_name(label: bytes, account: Account, nonce: bytes, member: NodeId) -> bytes:
-    """Derives a new object's unique name, by hashing `label`, its owner, the client's nonce and the creating HSM node.
+    """Derives a new object's unique name, by hashing its owner, the client's nonce and the creating HSM node.
+
+    `label` is hashed too, for domain separation.
 
     No other owner or node can produce the same name, so creating an object can't replace or delete somebody else's.
     """

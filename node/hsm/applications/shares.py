@@ -138,9 +138,9 @@ def confirmed_names(
 ) -> SharedNames:
     """Returns the final PKCS #11 labels and id that the user `recipient` will see on the newly shared key `name`.
 
-    `provisional` has the labels and id that were chosen at the time of sharing. Each value is kept if no other object
-    has taken it since. If two shared keys later turn out to have the same value, the key that was finalised first keeps
-    the value.
+    `provisional` has the labels and id that were chosen at the time of sharing. If another object has since taken one
+    of these values, a substitute is returned for it. If two shared keys later turn out to have the same value, the key
+    that was finalised first keeps the value.
     """
     times = (shared.since for shared in shared_view(objects, recipient).values() if shared.since < PROVISIONAL)
     since = max([now, *(time + 1 for time in times)])  # Another member's clock may be ahead.

@@ -48,7 +48,7 @@ async def query(call: Call, fields: Fields) -> Payload:
 
 
 async def discover_versions(_call: Call, fields: Fields) -> Payload:
-    """Returns the versions that both sides support, newest first, or all of ours if the client lists none."""
+    """Returns the KMIP versions that both sides support, newest first, or all of ours if the client lists none."""
     asked = [read_version(item) for item in fields.all(Tag.PROTOCOL_VERSION)]
     fields.end()
     return tuple(write_version(version) for version in VERSIONS if not asked or version in asked)
@@ -94,7 +94,7 @@ class KmipOperations:
         return self._clock.wall() // SECOND
 
     async def carry_out(self, client: KmipClient, request: Request) -> list[Response]:
-        """Returns the result of each operation that ran. The batch may stop at the first error."""
+        """Runs a KMIP request's operations and returns their results. The request decides whether to stop on error."""
         call = Call(self._keeper, client, request.version, self._clock.wall())
         answers = []
         for item in request.items:
@@ -105,7 +105,7 @@ class KmipOperations:
         return answers
 
     async def _carry_out(self, call: Call, item: RequestItem) -> Response:
-        """Runs one operation, and logs it before returning the result, even if that is an error."""
+        """Runs one KMIP operation, and records it in the node's audit log before returning, even if it failed."""
         call.uid, call.detail, call.now = "", "", self._clock.wall()
         payload, refusal = await _attempt(call, item)
         if item.operation not in UNRECORDED:

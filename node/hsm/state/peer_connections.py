@@ -65,7 +65,7 @@ log = structlog.get_logger(__name__)
 
 
 class PeerConnections:
-    """The connections to the other members. `run` maintains them."""
+    """This HSM node's connections to the cluster's other members. `run` maintains them."""
 
     def __init__(
         self,

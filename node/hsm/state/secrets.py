@@ -29,7 +29,7 @@ LOCK_NAME: Final = "lock"
 
 
 class TokenPins(Struct, frozen=True, array_like=True):
-    """The PINs of a PKCS #11 token that the tenant has initialised."""
+    """The PINs of a PKCS #11 token that the HSM cluster's administrator has initialised."""
 
     officer: bytes
     """The PIN of the token's security officer (SO)."""
@@ -102,12 +102,12 @@ def new_secrets(
 
 
 def write_hsm_secrets(secrets: HsmSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
-    """Encrypts an HSM node's secrets with `seal`, and writes them to the file `node.sealed`. Blocking."""
+    """Encrypts an HSM node's secrets with its at-rest key, `seal`, and writes them to `node.sealed`. Blocking."""
     disk.replace(data / SEALED_NAME, seal_bytes(msgspec.msgpack.encode(secrets), seal, entropy=entropy))
 
 
 def open_hsm_secrets(seal: Seal, *, data: Path, disk: Disk) -> HsmSecrets:
-    """Reads an HSM node's secrets from the file `node.sealed`, and decrypts them with `seal`.
+    """Reads an HSM node's secrets from the file `node.sealed`, and decrypts them with its at-rest key, `seal`.
 
     Blocking. Raises `SealError` if the file is missing or can't be decrypted.
     """

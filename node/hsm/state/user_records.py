@@ -43,10 +43,9 @@ def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None
 
 
 def account_permission(name: str, user: UserFact) -> Permission:
-    """Returns the `Permission` that stands for this HSM user's account. Deleting the user revokes it.
+    """Returns the identifier (`Permission`) under which this HSM user's deletion is recorded.
 
-    The revocation is stored apart from the user's record, so a concurrent update of that record can't undo the
-    deletion.
+    The deletion is stored apart from the user's own record, so a concurrent update of that record can't undo it.
     """
     if isinstance(user, CryptoUserFact):
         return Permission(FactKind.CRYPTO_USER, name.encode(), user.generation)

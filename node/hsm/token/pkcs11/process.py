@@ -24,11 +24,11 @@ GRACE_S: Final = 5.0
 
 
 class ProcessEnded(Exception):
-    """The worker process exited before it responded. The message says how."""
+    """The PKCS #11 worker process exited before it responded. The message says how."""
 
 
 class ProcessHangs(ProcessEnded):
-    """The worker process didn't respond in time, and was killed."""
+    """The PKCS #11 worker process didn't respond in time, and was killed."""
 
 
 class WorkerProcess:
@@ -89,7 +89,7 @@ class WorkerProcess:
 
 @asynccontextmanager
 async def worker_process(variables: Mapping[str, str]) -> AsyncIterator[WorkerProcess]:
-    """Runs a worker process for the duration of the block.
+    """Runs a worker process, which loads a PKCS #11 module, for the duration of the block.
 
     `variables` are environment variables for the module, such as SOFTHSM2_CONF.
     """

@@ -156,7 +156,7 @@ def temporary(template: Template) -> Template:
 
 
 def lasting(template: Template, label: str, id_: bytes) -> Template:
-    """Returns the template of a token object with these attributes."""
+    """Extends `template` to describe a persistent (CKA_TOKEN) object with this label and id."""
     return ((CKA.TOKEN, True), (CKA.LABEL, label.encode()), (CKA.ID, id_), *template)
 
 
