@@ -134,8 +134,8 @@ class ObjectInfo(HsmMessage, frozen=True, gc=False):
 class Attempt(HsmMessage, frozen=True, gc=False):
     """Identifies one attempt to create an object in an HSM cluster, by a random nonce and the receiving member.
 
-    The object's unique name is derived from the nonce, the member and the object's owner. So a retry can find an object
-    that an earlier attempt created.
+    The object's unique name is derived from the nonce, the member and the object's owner. A retry lists the earlier
+    attempts, so the cluster can find any objects that they created.
     """
 
     nonce: KeyName
@@ -318,7 +318,7 @@ class DeleteObject(HsmRequest, frozen=True, gc=False):
 
 
 class UseKey(HsmRequest, frozen=True, gc=False):
-    """Signs, decrypts, encrypts or derives with a key. The response is a `Content`."""
+    """Signs, decrypts, encrypts or derives with a key. The response (`Content`) holds the output."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 

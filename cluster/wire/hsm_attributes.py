@@ -54,7 +54,7 @@ def read_extra(attributes: Attributes) -> Extra:
 
 
 def restrictions(chosen: Chosen | None) -> set[int]:
-    """Returns the PKCS #11 flags in `chosen` whose values restrict the object, such as CKA_DESTROYABLE set to false."""
+    """Returns the flags that restrict an object, such as a false CKA_DESTROYABLE, among its attributes `chosen`."""
     return {flag for flag, value in RESTRICTIONS.items() if chosen and chosen.get(flag) is value}
 
 

@@ -23,7 +23,7 @@ class HsmObjectCount(Shape, frozen=True, kw_only=True):
 
 
 class HsmHealth(Shape, frozen=True, kw_only=True):
-    """The health of one HSM, as the responding node sees it."""
+    """The health of one HSM, as the responding KMS node sees it."""
 
     node_id: str
     trouble: str | None = None

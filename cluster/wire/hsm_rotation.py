@@ -1,4 +1,4 @@
-"""The requests and records of a rotation, which replaces the tenant's CA and the masking (key-wrapping) keys.
+"""The requests and records of a rotation, which replaces the HSM cluster's CA and the masking (key-wrapping) keys.
 
 They need at least version 3 of the HSM link protocol.
 """
@@ -63,7 +63,7 @@ class RotationAttempt(HsmMessage, frozen=True, gc=False):
 
 
 class NextCa(HsmMessage, frozen=True, gc=False):
-    """An HSM cluster's new CA after a rotation, in a form that a KMS region can verify before trusting the new CA."""
+    """An HSM cluster's new CA after a rotation, with a cross-certificate by which a KMS region can verify it."""
 
     ca: Der
     link: Der

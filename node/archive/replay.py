@@ -1,4 +1,4 @@
-"""Rebuilds a region's state from its archive, by applying the segments' entries to a snapshot."""
+"""Rebuilds a region's state from its continuous backup (the archive), by applying Raft log entries to a snapshot."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -103,7 +103,7 @@ class Replay:
         return self._state.view.applied_index
 
     async def run(self, progress: Progress) -> str | None:
-        """Applies the archived log to the snapshot. Returns None on reaching the restore point, or else the obstacle.
+        """Applies the archived log to the snapshot. Returns None at the restore point, or else why it stopped short.
 
         The caller must then check `mismatch`, which is set if the rebuilt state's hash differs from the archived hash.
         Raises `BackupRefused` if the state became unusable. May also raise `ObjectStoreFailed`, `StoreError` or

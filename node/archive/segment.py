@@ -9,8 +9,8 @@ derived from that secret, the whole header, and the region's secret authenticati
 outsiders from forging a segment. The header names the segment's log position and archive directory, so a segment can't
 be moved. The derivation uses the label `keycluster/archive/1` instead of the label for backups.
 
-Nodes lack the private recovery key, so they can't verify a segment by decrypting it. From region version 5 on, the
-header therefore ends with a MAC, by which a node recognises its own region's segments:
+Nodes lack the private recovery key, so they can't verify a segment by decrypting it. Once a region is upgraded to
+version 5, the header therefore ends with a MAC, by which a node recognises its own region's segments:
 
     mac = HMAC-SHA-256(authentication key, b"keycluster/archive-head/1" ‖ the head without it)
 """
@@ -45,7 +45,7 @@ _DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionEr
 
 
 class SegmentOrigin(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Identifies the region that wrote an archived log segment, and the archive directory (timeline) it belongs in."""
+    """Identifies the region that wrote an archived log segment, and the segment's directory in the archive."""
 
     region: str
     region_id: str
@@ -131,7 +131,10 @@ def read_segment_head(segment: bytes) -> SegmentHead:
 
 
 def open_segment(segment: bytes, head: SegmentHead, key: OpenRecoveryKey, *, entropy: Entropy) -> SegmentContent:
-    """Authenticates and decrypts a segment whose header `read_segment_head` has returned. Raises `BackupRefused`."""
+    """Authenticates and decrypts an archived segment of the Raft log.
+
+    `head` must come from `read_segment_head`. Raises `BackupRefused`.
+    """
     if head.recovery_key != recovery_key_id(key.key_pair.public):
         raise BackupRefused("it is encrypted to another recovery key than its snapshot")
     try:

@@ -1,7 +1,7 @@
 """The tenant directory: the files that an HSM cluster's administrator (the officer) keeps, apart from any node.
 
-    ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
-    officer.sealed    the CAs' private keys and the rotations, encrypted under the officer's passphrase
+    ca.pem            the cluster's CA certificate, which KMS regions use as the trust anchor
+    officer.sealed    the CAs' private keys and CA rotation records, encrypted under the officer's passphrase
     members.json      a cache of the members' addresses and log checkpoints, rewritten by each command
     journal.jsonl     the backups, revocations and deletions that were made from here (`officer/journal.py`)
     kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
@@ -65,7 +65,10 @@ CLUSTER_ID_LENGTH: Final = 11
 
 
 class TenantMissing(Exception):
-    """The directory with the HSM cluster's CA is missing, invalid or another tenant's. The message is one line."""
+    """The directory with the HSM cluster's CA is missing or can't be opened, or a new CA's directory is already in use.
+
+    The message is one line.
+    """
 
 
 class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
@@ -81,7 +84,7 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
 
 
 class ProposedRotation(Struct, frozen=True, array_like=True):
-    """A CA rotation that the officer has prepared, with the new CA's private key, and whose outcome is unknown.
+    """A CA rotation that the administrator has prepared, with the new CA's private key, and whose outcome is unknown.
 
     The proposal is saved to disk before it is sent to the cluster. Otherwise an interrupted command could lose the
     private key of a CA that the cluster has already accepted.
@@ -104,7 +107,7 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """The tenant's CA with its private key, held in memory while the officer uses it."""
+    """The HSM cluster's CA with its private key, held in memory while the administrator uses it."""
 
     cluster_id: str
     authority: Authority
@@ -163,7 +166,7 @@ class LogPosition:
 
 @dataclass(slots=True)
 class KnownCluster:
-    """The contents of `members.json`: the officer's cache of the HSM nodes' addresses and audit log checkpoints."""
+    """The contents of `members.json`: the administrator's cache of HSM nodes' addresses and audit log checkpoints."""
 
     cluster_id: str = ""
     members: tuple[HsmMember, ...] = ()
@@ -185,7 +188,7 @@ def new_tenant(*, entropy: Entropy, now: WallTime) -> Tenant:
 def certify(
     tenant: Tenant, name: str, public_key: bytes, *, entropy: Entropy, now: WallTime, hosts: tuple[str, ...] = ()
 ) -> bytes:
-    """Issues a certificate (DER) from the tenant's CA. Raises `CertificateRefused` for an unsuitable key.
+    """Issues a certificate (DER) from the HSM cluster's CA. Raises `CertificateRefused` for an unsuitable key.
 
     `hosts` are the host names to list in the certificate, if it is for an HSM node. Every certificate must list at
     least one host, so `name` is used if `hosts` is empty.
@@ -247,7 +250,7 @@ def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk
 
 
 def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
-    """Writes the tenant's CA certificate to `ca.pem` in `folder`, unless the file already holds that certificate."""
+    """Writes the HSM cluster's CA certificate to `ca.pem` in `folder`, unless the file already holds it."""
     if disk.read(folder / CA_NAME) != (content := to_pem(tenant.ca).encode()):
         disk.replace(folder / CA_NAME, content)
 
@@ -275,7 +278,7 @@ def has_tenant(folder: Path, *, disk: Disk) -> bool:
 
 
 def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
-    """Decrypts the tenant's CA. Raises `TenantMissing` if there is none or the passphrase is wrong."""
+    """Decrypts the HSM cluster's CA. Raises `TenantMissing` if there is none or the passphrase is wrong."""
     if not has_tenant(folder, disk=disk):
         raise TenantMissing(f"{folder} has no tenant: `keycluster hsm init` creates one")
     try:

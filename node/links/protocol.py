@@ -121,7 +121,7 @@ class Session:
         return SignedMessage(sequence, content, self._link.sign(self._signed(self._side, sequence, content)))
 
     def verify(self, signed: SignedMessage) -> Message:
-        """Returns the other side's next message. Raises `MessageRejected`."""
+        """Checks a received message's signature and sequence number, and decodes it. Raises `MessageRejected`."""
         content = self._signed(self._other_side, signed.sequence, signed.content)
         if not is_signed(self._link.peer.keys, signed.signature, content):
             raise SignatureInvalid

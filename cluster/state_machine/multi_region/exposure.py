@@ -43,8 +43,8 @@ def with_provenance(key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRec
 def exposed_to(key: KeyRecord) -> list[str]:
     """Returns the regions that were removed from a multi-Region key, but may still have got its current material.
 
-    A third region may have passed the material on. A removed region is left out if the primary already knew of the
-    removal when the current material was generated.
+    A region that still shares the key with a removed region may have passed the material on to it. A removed region is
+    left out if the primary already knew of the removal when the current material was generated.
     """
     shared = shared_of(key)
     if not shared.disputes or not key.backing_keys or key.spec != SYMMETRIC_DEFAULT or key.imported is not None:

@@ -1,6 +1,7 @@
 """Groups the revocations to repeat after a restore into batches, called rounds, that must run one after another.
 
-The revocations within a round are independent, and can be sent concurrently.
+A revocation is any update that can take access away, such as disabling a key. The revocations within a round are
+independent, and can be sent concurrently.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,8 +16,8 @@ def in_rounds(tasks: Sequence[Task]) -> Iterator[list[Task]]:
 
     The tasks within a batch can run concurrently.
 
-    Renames of IAM users can be ordered only if each user's current name is known. So the caller must first send every
-    task as a dry run, which stores the user's ARN in `task.resource`.
+    The tasks may include renames of IAM users, which can be ordered only if each user's current name is known. So the
+    caller must first send every task as a dry run, which stores the user's ARN in `task.resource`.
     """
     for phase in sorted({task.phase for task in tasks}):
         due = [task for task in tasks if task.phase == phase]

@@ -90,7 +90,10 @@ def required_number(attributes: tuple[Attribute, ...], name: str) -> int:
 
 
 def with_dates(call: Call, attributes: tuple[Attribute, ...]) -> tuple[Attribute, ...]:
-    """Adds the dates that the server sets on a new object, unless the client gave them."""
+    """Defaults a new KMIP object's Original Creation Date to now.
+
+    The Activation Date gets the same default if this client's new keys are configured to start in the Active state.
+    """
     if call.client.activates and find(attributes, Name.ACTIVATION_DATE) is None:
         attributes = with_value(attributes, Name.ACTIVATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s))
     if find(attributes, Name.ORIGINAL_CREATION_DATE) is None:

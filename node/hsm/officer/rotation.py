@@ -283,9 +283,9 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
     """Finds out whether an interrupted CA rotation took effect. If so, saves the new CA and makes `officer` use it.
 
-    A rotation may have been attempted several times, each time with a different new CA. Returns True only if an attempt
-    other than the latest took effect. The caller must then warn the administrator to keep the recovery key from that
-    attempt.
+    A rotation may have been attempted several times, each time with a different new CA and recovery key (which decrypts
+    backups). Returns True only if an attempt other than the latest took effect. The caller must then warn the
+    administrator to keep the recovery key from that attempt.
 
     Raises `OfficerFailed` if the rotation has split the cluster, or if unreachable nodes leave the outcome unknown.
     Commands other than `hsm rotate` pass `is_rotating=False` to tolerate an unknown outcome.
@@ -320,8 +320,8 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
 async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: Collection[NodeId]) -> None:
     """Raises `OfficerFailed` if an interrupted CA rotation has split the HSM cluster in two.
 
-    The cluster is split if the nodes in `rotated` have the new CA, but some node reports that they have all been
-    removed. Only the administrator knows whether those removals are genuine, or were forged with the old CA's key.
+    The cluster is split if the nodes in `rotated` have the new CA, but some node reports that all of those nodes have
+    been removed. Only the administrator knows whether those removals are genuine, or were forged with the old CA's key.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:

@@ -1,7 +1,7 @@
 """Distributes new masking keys, under which the cluster wraps other keys for replication, to existing members.
 
-New masking keys are needed when crypto users' keys are first enabled, and in a CA rotation. One member generates the
-masking keys and pushes them to each peer, encrypted to a single-use public key from the peer's token.
+New masking keys are needed when support for crypto users' keys is first turned on, and in a CA rotation. One member
+generates the masking keys and pushes them to each peer, encrypted to a single-use public key from the peer's token.
 
 There is deliberately no request for fetching masking keys. With such a request, an attacker would need only a member's
 TLS key to get them, and no access to a token.

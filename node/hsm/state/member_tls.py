@@ -25,9 +25,9 @@ class MemberTls:
         self._name = MEMBER_CERTIFICATE + state.me.node.encode()
 
     def identity(self) -> TlsIdentity:
-        """Returns this HSM node's TLS certificate and private key, with cross-certificates up to the tenant's first CA.
+        """Returns this HSM node's TLS certificate and private key, with cross-certificates to the cluster's first CA.
 
-        So a peer that trusts any earlier CA of the tenant can verify the certificate.
+        So a peer that trusts any earlier CA of the cluster can verify the certificate.
         """
         certificate = self.certificate
         return TlsIdentity(certificate, self._sealed.private_key, self._state.chain.links(self._issuer(certificate)))
@@ -50,7 +50,7 @@ class MemberTls:
         return max(sealed, record.content, key=lambda certificate: (self._issuer(certificate), expiry_of(certificate)))
 
     def _issuer(self, certificate: bytes) -> int:
-        """Returns the position of a certificate's issuer in the list of the tenant's CAs, oldest first.
+        """Returns the position of a certificate's issuer in the list of the HSM cluster's CAs, oldest first.
 
         An unknown issuer counts as newer than all known CAs. The issuer can be unknown if this HSM node missed a CA
         rotation, and `hsm renew` then gave the node a certificate from the new CA.

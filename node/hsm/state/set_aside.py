@@ -116,10 +116,10 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
 
 
 def new_keys(records: Collection[Fact], lookup: Lookup) -> list[Fact]:
-    """Selects from `records` the keys to recover: those that `lookup` doesn't find in the database.
+    """Selects the keys in `records` that `lookup` doesn't find in this HSM node's database, so they can be added.
 
     The result has the records of each key's material and attributes. It also has any records that restrict a selected
-    KMIP key, for example by making it unextractable, so that no key is recovered without its restrictions.
+    KMIP key, for example by making it unextractable, so that no key is added without its restrictions.
     """
     keys = [record for record in records if is_new_key(record, lookup)]
     names = {record.name for record in keys}
@@ -149,7 +149,7 @@ def _is_signed(record: Fact, state: ReplicatedState, key_of: Callable[[str], byt
 def is_new_key(record: Fact, lookup: Lookup) -> bool:
     """Whether `record` holds a key or a key's attributes, and `lookup` finds no version of that record.
 
-    Attributes count because clients can't see a crypto user's key without them, so recovering the key needs both.
+    Attributes count because clients can't see a crypto user's key without them.
     """
     is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
     return is_key and lookup(record.kind, record.name) is None
@@ -182,7 +182,9 @@ def _describe_membership(record: Fact, state: ReplicatedState) -> str:
 
 
 def describe_update(record: Fact) -> str:
-    """Describes an update that was undone after a CA rotation, so that the officer can repeat it.
+    """Describes an update that the HSM cluster has lost, so that the administrator can repeat it.
+
+    For example, a CA rotation undoes updates that could have been forged with the old CA's key.
 
     Returns "" for records that the HSM nodes write for their own use.
     """

@@ -2,7 +2,7 @@
 
 For replication, a key is *masked*: wrapped under a key that all the cluster's tokens share. A private key is wrapped as
 PKCS #8, with AES key wrap with padding (RFC 5649). A secret key is wrapped with AES key wrap (RFC 3394), and followed
-by a key check value (its proof), in the same format as a key store's keys.
+by a key check value, in the same format as a custom key store's keys. The code calls the check value `proof`.
 """
 
 from collections.abc import Callable, Mapping

@@ -99,8 +99,8 @@ async def probe(
 ) -> Report:
     """Checks which of the features in `needs` a PKCS #11 token supports. Raises `TokenFailed`.
 
-    The token is selected by `module.label`. If the label is empty, any token is used. A PIN that the token rejects is
-    not tried again.
+    The token is selected by `module.label`. If the label is empty, any token is used. The tests log in with the given
+    PINs, and never retry a rejected PIN.
     """
     model, *numbers = await ask_once(module, DescribeToken(module.path, module.label))
     listed = {int(number) for number in numbers}

@@ -104,7 +104,7 @@ class TokenSecrets:
 
     @classmethod
     def derive(cls, secret: bytes) -> "TokenSecrets":
-        """Derives the credentials from the node's 32-byte secret.
+        """Derives the token's PINs and other credentials from the node's 32-byte secret.
 
         Each PIN has 32 characters and 128 bits of entropy.
         """
@@ -124,17 +124,17 @@ async def make_token(module: ModuleSettings, secrets: TokenSecrets) -> None:
 
 
 async def has_token(module: ModuleSettings) -> bool:
-    """Whether the module has a token with this label. Doesn't log in. Raises `TokenFailed`."""
+    """Whether the PKCS #11 module has a token labelled `module.label`. Doesn't log in. Raises `TokenFailed`."""
     return bool(await ask_once(module, FindToken(module.path, module.label)))
 
 
 async def check_pins(module: ModuleSettings, secrets: TokenSecrets) -> None:
-    """Tries each PIN once on the token with this label. Raises `TokenFailed`."""
+    """Tries the user's and security officer's PINs, once each, on the token `module.label`. Raises `TokenFailed`."""
     await ask_once(module, CheckPins(module.path, module.label, secrets.officer_pin, secrets.user_pin))
 
 
 async def ask_once(module: ModuleSettings, call: AnyCall) -> Sequence[bytes]:
-    """Executes the call in a new worker process. Raises `TokenError`."""
+    """Runs one request to a PKCS #11 module in a temporary process, and returns its results. Raises `TokenError`."""
     try:
         async with worker_process(module.variables) as process:
             [answer] = await process.ask([call])
@@ -159,8 +159,8 @@ class Pkcs11Token:
 
         The token must already be initialised, by `make_token` or by the vendor's tools.
 
-        `is_borrowed` means that the tenant initialised the token and may keep other objects in it, which `zeroise`
-        preserves.
+        `is_borrowed` means that the HSM cluster's administrator initialised the token and may keep other objects in it,
+        which `zeroise` preserves.
         """
         self.masking_generation = 0
         self._is_borrowed = is_borrowed
