@@ -271,7 +271,7 @@ class SegmentWriter:
         return None
 
     async def _find_voids(self, first: LogIndex, settled: LogIndex) -> bool:
-        """Collects in `_voids` the indexes of commands that are in the Raft log, but were cancelled and never applied.
+        """Collects in `_voids` the log indexes of commands cancelled because a majority failed to apply them.
 
         A restore must skip them too. A command is cancelled by a later `DECISION` entry, so this scans the log from
         `first` to `settled` for such entries. Returns False if the log was compacted during the scan.
