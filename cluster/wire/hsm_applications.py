@@ -336,8 +336,8 @@ class EnableApplications(HsmRequest, frozen=True, gc=False):
     request sends those masking keys to every node that lacks them. The response (`Spread`) lists the nodes that haven't
     acknowledged them.
 
-    If the masking keys don't exist yet, only one node may generate them. It is the node with the most masking keys of
-    other kinds, with ties broken by node name.
+    If the masking keys don't exist yet, only one node may generate them. `node/hsm/state/masking_keys.py` has the rule
+    that picks the node.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER

@@ -131,9 +131,10 @@ def lost_copy_of(key: KeyRecord) -> str:
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
-    """Returns the regions that a peer believes to have this multi-Region key, contrary to the local record.
+    """Returns the regions that have this multi-Region key according to a linked region, but not to this region.
 
-    `linked` names the peer regions to check. `queued` names the peers that have yet to receive an update of the key.
+    Only the claims of the regions in `linked` count. Those in `queued` have yet to receive an update of the key, so
+    their claims count only if the disagreement was already known.
     """
     shared = shared_of(key)
     if shared.roster is None:

@@ -53,7 +53,7 @@ def account_permission(name: str, user: UserFact) -> Permission:
 
 
 def password_permission(name: str, user: UserFact) -> Permission:
-    """Returns the identifier (`Permission`) under which resets of this HSM user's password are recorded.
+    """Returns the permission to log in with this HSM user's password, which each password reset revokes.
 
     Each HSM node writes its resets to a record of its own, so concurrent resets at two nodes can be detected. Otherwise
     one would silently overwrite the other, which could bring a leaked password back.
