@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema import commands
@@ -45,6 +45,16 @@ def test_command_of_any_body_comes_back(
     command = decode_command(encode_command(body, caller, request_id=request_id, params_hash=params_hash, asked=asked))
     assert (command.body, command.caller) == (body, caller)
     assert (command.request_id, command.params_hash, command.asked) == (request_id, params_hash, asked)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", BODIES)
+@settings(max_examples=3)
+@given(data=st.data())
+def test_each_kind_of_command_comes_back(kind: type, data: st.DataObject) -> None:
+    """There are more kinds than one run of the other tests draws."""
+    body = data.draw(values_of(kind))
+    assert decode_command(encode_command(body, caller_of())).body == body
 
 
 @given(bodies, st.integers(0, TIME_MAX), st.integers(0, TIME_MAX))
