@@ -45,10 +45,6 @@ def stamped_commit(package: Path = PACKAGE) -> str | None:
     return stamp if re.fullmatch(f"[0-9a-f]{{40,64}}({DIRTY})?", stamp) else None
 
 
-def abbreviate(commit: str) -> str:
-    return commit[:8] + (DIRTY if commit.endswith(DIRTY) else "")
-
-
 def _checked_out_commit(checkout: Path) -> str | None:
     if not (checkout / ".git").exists():  # Git would search upwards, and might find another project's repository.
         return None

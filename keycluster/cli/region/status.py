@@ -24,7 +24,6 @@ from keycluster.cluster.wire.admin import NodeStatusResponse, RegionLink
 from keycluster.health.catalogue import problems
 from keycluster.health.checks.availability import UNSEAL, restart_warning
 from keycluster.health.region import NodeHealth
-from keycluster.node.system.commit import abbreviate
 
 
 @dataclass(slots=True)
@@ -234,7 +233,9 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
 
 
 def _release(node: Mapping[str, Any]) -> str:
-    commit = f" {abbreviate(node['commit'])}" if node["commit"] else ""
+    """Formats the version and the abbreviated commit, as in `0.5.0 1a2b3c4d-dirty`."""
+    digest, dash, suffix = (node["commit"] or "").partition("-")
+    commit = f" {digest[:8]}{dash}{suffix}".rstrip()
     return f"{node['release'] or '-'}{commit}{' (restart due)' if node['pending_release'] else ''}"
 
 
