@@ -25,7 +25,7 @@ class Entry(NamedTuple):
     principal: str
     type: str
     is_limited: bool = False
-    """For the principal `*`: whether conditions admit only particular organisations, users or roles.
+    """Whether conditions limit the principal `*` to particular organisations, users or roles.
 
     A limited `*` and an unlimited one are separate principals. Otherwise a report could show only the access of an
     organisation, although every account has access too.

@@ -19,7 +19,7 @@ LINKED_LIBRARIES: Final = {
     "apsw": ("sqlite", "import apsw; print(apsw.sqlite_lib_version())"),
     "pyyaml": ("libyaml", "from yaml import _yaml; print(_yaml.get_version_string())"),
 }
-"""For Python packages without an SBOM of their own: the C library in their wheel, and code that prints its version."""
+"""Maps a Python package that has no SBOM to its bundled C library, and to code that prints that library's version."""
 STEP_S_MAX: Final = 600
 
 

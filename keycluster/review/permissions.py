@@ -39,7 +39,7 @@ class Permissions:
     possible: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     certain: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     public: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
-    """For each action, the keys on which every account may perform it. Filled in only for the principal `*`.
+    """Maps each action to the keys on which every account may perform it. Only the principal `*` has entries.
 
     Unlike `possible`, it omits access that conditions limit to particular organisations, users or roles.
     """

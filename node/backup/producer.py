@@ -79,7 +79,7 @@ class BackupProducer:
         self._disk = disk
         self._backup: Backup | None = None
         self._turn = trio.Lock()
-        """Guards the file. The cleanup holds it too, so it doesn't show whether another backup is under way."""
+        """Locks the copy of the state. The cleanup also takes this lock, so conflicts are detected by `_beginning`."""
         self._beginning = trio.Lock()
 
     def seal(self, key: RecoveryKey, *, replaces: bytes) -> SetRecoveryKey:
