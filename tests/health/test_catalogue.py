@@ -5,7 +5,6 @@ import shlex
 from dataclasses import replace
 
 import pytest
-from msgspec.structs import replace as replace_struct
 
 from keycluster.cli.tree import build_parser
 from keycluster.cluster.wire.admin import (
@@ -123,17 +122,22 @@ def test_an_older_release_passes_no_check_that_it_cannot_answer():
     assert found["state"].findings[0].problem == "its own words"
 
 
-def test_nodes_of_one_release_must_run_one_commit():
-    def running(*commits):
-        return results(
-            *(
-                status(name, condition=replace_struct(status(name).condition, commit=commit))
-                for name, commit in zip(NAMES, commits, strict=True)
-            )
-        )
+def upgrade_result(*commits):
+    statuses = [status(name, condition=condition(commit=commit)) for name, commit in zip(NAMES, commits, strict=True)]
+    return next(result for result in run_checks(assess({}, statuses)) if result.check.name == "upgrade")
 
-    assert running("a1", "a1", "a1") == {}
-    [finding] = running("a1", "a1", "b2")["upgrade"].findings
+
+def test_commits_that_could_not_be_compared_are_reported():
+    [finding] = upgrade_result("a1", "a1", None).findings
+    assert (finding.severity, finding.nodes) == ("unknown", ("n3",))
+    all_unknown = upgrade_result(None, None, None)
+    assert (all_unknown.outcome, [advice.nodes for advice in all_unknown.advice]) == ("ok", [tuple(NAMES)])
+
+
+def test_nodes_of_one_release_must_run_one_commit():
+    same = upgrade_result("a1", "a1", "a1")
+    assert (same.outcome, same.advice) == ("ok", ())
+    [finding] = upgrade_result("a1", "a1", "b2").findings
     assert finding.problem == "the nodes run different commits of one release: n1 a1, n2 a1, n3 b2"
 
 

@@ -49,7 +49,10 @@ def disks(region: RegionHealth) -> Iterator[Finding]:
 
 
 def releases(region: RegionHealth) -> Iterator[Finding]:
-    """Different region versions, and `hold_version`, are in the nodes' own warnings."""
+    """Checks that all nodes run one release and commit, and that none has installed another without restarting.
+
+    The nodes themselves warn about different region versions and about `hold_version`.
+    """
     running = {node.id: node.release for node in region.nodes if node.status is not None}
     commits = {node.id: node.commit for node in region.nodes if node.commit}
     remedy = "Install one release on all machines, and restart one node at a time."
@@ -61,6 +64,11 @@ def releases(region: RegionHealth) -> Iterator[Finding]:
         yield Finding(Severity.WARNING, f"the nodes run different commits of one release: {each}", remedy)
     elif None in running.values():
         yield Finding(Severity.UNKNOWN, "nodes before release 0.5.0 don't report theirs", "Upgrade them.")
+    elif len(running) > 1 and (unknown := tuple(node for node in running if node not in commits)):
+        # A region that is always built without Git can never report commits, and must still be able to pass.
+        severity = Severity.UNKNOWN if commits else Severity.ADVICE
+        problem = "its commit is unknown, so only its release number was compared with those of the other nodes"
+        yield Finding(severity, problem, "Install a build that records its commit: operate/release.md.", nodes=unknown)
     for node in region.nodes:
         if node.pending_release:
             problem = f"it runs {node.release}, but {node.pending_release} is installed"

@@ -21,7 +21,7 @@ def member(name, *, role="voter", az=None, host=None):
 def condition(**changes):
     inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False)
     fields = {"peers_connected": NAMES, "clock_offset_seconds": 0.0, "disk_free_bytes": 1 << 40}
-    return NodeCondition(**fields | {"inspection": inspection, "release": "0.5.0"} | changes)
+    return NodeCondition(**fields | {"inspection": inspection, "release": "0.5.0", "commit": "a1"} | changes)
 
 
 def backups(**changes):
