@@ -53,7 +53,9 @@ def test_trace_and_stop_a_leaked_access_key_that_assumed_a_role(site, tab):
     expect(page.get_by_text("statement 2 (KeepKeys) of identity policy rights")).to_be_visible()
     tab.check("leak-why")
     page.go_back()
-    page.get_by_role("row").filter(has_text="user/ci-deploy").first.get_by_title("Show the full record").click()
+    # The rows of the sessions name the user too, as their origin.
+    by_the_user = page.get_by_title("Show only this principal's calls").filter(has_text="user/ci-deploy")
+    page.get_by_role("row").filter(has=by_the_user).first.get_by_title("Show the full record").click()
     tab.check("leak-record")
     page.get_by_role("link", name="Open the user").click()
     page.get_by_role("link", name="Deactivate").click()
