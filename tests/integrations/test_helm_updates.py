@@ -1,9 +1,7 @@
 """The Helm chart keeps the real StatefulSet controller from stopping a majority. The test plays the kubelet."""
 
-import io
 import json
 import subprocess
-import tarfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -113,8 +111,7 @@ def test_replicas_are_lowered_only_after_the_nodes_have_left(plane):
 
 def test_a_release_of_the_0_3_0_chart_is_upgraded_only_while_it_is_healthy(plane, tmp_path):
     archive = subprocess.check_output(["git", "archive", RELEASE_0_3_0, "deploy/helm/keycluster"], cwd=TESTS.parent)
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(tmp_path, filter="data")
+    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, timeout=60, check=True)
     release = Release(plane, "released")
     release.helm("install", "--set", REQUIRED, chart=tmp_path / "deploy/helm/keycluster")
     release.down = {"keycluster-0"}
