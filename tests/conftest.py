@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +15,15 @@ LONG = [
     Path(__file__).with_name(name) for name in ("runbook", "region", "stored", "simulations", "examples", "cli", "node")
 ]
 """The directories with the longest files. They start first, because a long file that started last would run alone."""
+
+
+def pytest_configure() -> None:
+    """Lets tests interrupt the processes that they start, even if a script runs pytest in the background.
+
+    A shell without job control starts a background command with SIGINT ignored, which all its descendants inherit.
+    """
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(wrapper=True)
