@@ -20,10 +20,12 @@ LONG = [
 def pytest_configure() -> None:
     """Lets tests interrupt the processes that they start, even if a script runs pytest in the background.
 
-    A shell without job control starts a background command with SIGINT ignored, which all its descendants inherit.
+    A shell without job control starts a background command with SIGINT and SIGQUIT ignored, which all its descendants
+    inherit.
     """
-    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(signal, "SIGQUIT"):  # The client's tests also run on Windows.
+        signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
 
 @pytest.hookimpl(wrapper=True)
