@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from keycluster.cli.region.status import _release
 from keycluster.node.system.commit import commit_of
 from tests.support.cli.packaging import ROOT, commit_all
 
@@ -26,6 +27,8 @@ def test_a_checkout_reports_changes_of_its_sources(package, changed, suffix):
     assert commit_of(package) == commit
     (package.parent / changed).write_text("1")
     assert commit_of(package) == commit + suffix
+    node = {"release": "0.5.0", "commit": commit_of(package), "pending_release": None}
+    assert _release(node) == f"0.5.0 {commit[:8]}{suffix}"
 
 
 def test_an_export_has_its_commit_until_another_repository_tracks_it(package, tmp_path):
