@@ -75,7 +75,8 @@ class HsmLink:
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
-        self._numbers = itertools.cycle(range(1, NUMBERS_MAX + 1))
+        # Not `itertools.cycle`, which keeps every number that it has yielded. Number 0 is for connection errors.
+        self._numbers = (count % NUMBERS_MAX + 1 for count in itertools.count())
         self._asked: dict[int, _PendingBatch] = {}
         self._unsent: list[bytes] = []
         self._is_sending = False
