@@ -16,6 +16,11 @@ class Body(Part, frozen=True):
 
     since: ClassVar[int] = FIRST
     """The region version that introduces the command. It must not be proposed in an earlier version."""
+    is_deferrable: ClassVar[bool] = False
+    """Whether the archive may leave the command to a later segment, because a restore doesn't need it.
+
+    A rollback that loses only such commands isn't detected. So a command that revokes access is never deferrable.
+    """
 
     @property
     def only_revokes(self) -> bool:

@@ -114,6 +114,7 @@ class Archiver:
         )
         consensus.subscribe(self._watcher)
         consensus.subscribe(self._segments)
+        consensus.watch_entries(self._segments.note_applied)
         self._failure: str | None = None
         self._repaired: tuple[ChainFault, float] | None = None
         self._repair_backoff = Backoff(first_s=RETRY_S, longest_s=CHECK_EVERY_S)

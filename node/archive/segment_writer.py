@@ -2,9 +2,11 @@
 
 Normally the leader uploads them. Any other node takes over once a write has waited for `STAND_IN_S`. So archiving
 continues if the leader can't reach the object store, has no `[archive]` setting, or no longer has the entries.
+
+Every entry causes a segment, unless it is *deferrable* (`Body.is_deferrable`). Those wait for the next segment.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -17,6 +19,8 @@ from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, ObjectStoreFailed
 from keycluster.cluster.raft.decisions import decode_decision
 from keycluster.cluster.raft.messages import Entry, EntryKind, entry_bytes
+from keycluster.cluster.schema.commands import STAMP_BYTES, tag_of
+from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import (
     ArchiveChain,
@@ -40,8 +44,13 @@ INTERVAL_S: Final = 1.0
 URGENT_INTERVAL_S: Final = 0.05
 """The shortest time between segments while new key material waits for the archive, or there is a backlog."""
 STAND_IN_S: Final = (2.0, 2.5)
-QUIET_ENTRIES_MAX: Final = 720
-"""The number of periodic entries, mostly clock ticks, after which an idle region archives them: about hourly."""
+DEFERRED_ENTRIES_MAX: Final = 720
+"""The number of deferrable entries that cause a segment. An idle region's clock ticks reach it about hourly."""
+DEFERRED_BYTES_MAX: Final = 256 << 10
+"""The size of deferrable entries that causes a segment.
+
+The next revocation is uploaded together with them, and must still arrive within five seconds on a slow connection.
+"""
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 2.0
 LOOK_EVERY_S: Final = 5.0
@@ -49,11 +58,7 @@ WAIT_S_MIN: Final = 0.001
 SETTLED_S_MAX: Final = 3.0
 READ_BYTES: Final = 256 << 10
 """The size of the slices in which the log is read, because reading blocks the event loop."""
-QUIET_TABLES: Final = frozenset({Table.CLOCK, Table.ARCHIVE, Table.AUDIT_SPOOLS})
-"""The tables whose writes alone don't cause a new segment.
-
-Otherwise each clock tick and each report of audit deliveries would, and so would recording the previous segment.
-"""
+DEFERRABLE_TAGS: Final = frozenset(body.__struct_config__.tag for body in COMMANDS if body.is_deferrable)
 
 log = structlog.get_logger(__name__)
 
@@ -79,7 +84,7 @@ class LogSource:
 class SegmentWriter:
     """Uploads new Raft log entries to the archive, the region's continuous backup.
 
-    To be told of new writes, it implements `StateCache`. The caller must subscribe it to state changes.
+    The caller must subscribe it to state changes as a `StateCache`, and pass all applied entries to `note_applied`.
     """
 
     def __init__(
@@ -109,6 +114,7 @@ class SegmentWriter:
         self._wanted = consensus.view.applied_index  # The newest entry that must be archived.
         self._key_written = self._wanted  # The newest entry that may have created key material.
         self._waiting: tuple[LogIndex, float] | None = None  # The oldest such entry that isn't archived, and its time.
+        self._deferred_bytes = 0
         self._woken = trio.Event()
         self._voids: set[LogIndex] = set()
         self._scanned = LogIndex(0)  # The settled index at the last attempt. A backlog ends before it.
@@ -122,12 +128,20 @@ class SegmentWriter:
         return self._source.log.first_index <= index + 1
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
-        tables, index = {table for table, _ in touched}, self._consensus.view.applied_index
-        if Table.KEYS in tables:
-            self._key_written = index
+        if any(table == Table.KEYS for table, _ in touched):
+            self._key_written = self._consensus.view.applied_index
+            # Tick and RecordArchivedSegment are deferrable, but can complete a rotation that waited for the archive.
+            self.want(self._key_written)
             if self._destination.is_leader:
                 self._woken.set()
-        self.want(self._wanted if tables <= QUIET_TABLES else index)
+
+    def note_applied(self, entries: Sequence[Entry]) -> None:
+        wanted = self._wanted
+        for entry in entries:
+            self._deferred_bytes += entry_bytes(entry)
+            if not _is_deferrable(entry) or self._deferred_bytes >= DEFERRED_BYTES_MAX:
+                wanted, self._deferred_bytes = entry.index, 0
+        self.want(wanted)  # Even if it is unchanged: these entries may have recorded the awaited segment.
 
     def clear(self) -> None:
         self.want(self._consensus.view.applied_index)
@@ -181,7 +195,7 @@ class SegmentWriter:
             return LOOK_EVERY_S
         if archive.chain is None:
             return INTERVAL_S / 10 if self._destination.is_leader else INTERVAL_S
-        is_long = view.applied_index - archive.chain.end >= QUIET_ENTRIES_MAX
+        is_long = view.applied_index - archive.chain.end >= DEFERRED_ENTRIES_MAX
         self.want(view.applied_index if is_long else min(self._source.purge_upto(), view.applied_index))
         if self._waiting is None:
             return LOOK_EVERY_S
@@ -287,3 +301,9 @@ class SegmentWriter:
             self._scanned = some[-1].index
             await trio.lowlevel.checkpoint()
         return True
+
+
+def _is_deferrable(entry: Entry) -> bool:
+    if entry.kind is EntryKind.COMMAND:
+        return tag_of(entry.payload[STAMP_BYTES:]) in DEFERRABLE_TAGS
+    return entry.kind is EntryKind.LEADER

@@ -6,12 +6,12 @@ they read is applied on every node that may serve. `node/consensus/proposals.py`
 processes.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from keycluster.cluster.raft.messages import SnapshotMeta
+from keycluster.cluster.raft.messages import Entry, SnapshotMeta
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term, WallTime
@@ -159,6 +159,10 @@ class Consensus(ServerConsensus, Protocol):
 
     def watch_leader(self, callback: Callable[[], None]) -> None:
         """Registers `callback` to be called after every later change of the leader or the term."""
+        ...
+
+    def watch_entries(self, callback: Callable[[Sequence[Entry]], None]) -> None:
+        """Registers `callback` to be called with every later batch of entries, once the view shows their effects."""
         ...
 
     async def copy_state(self, path: Path) -> StateCopy:

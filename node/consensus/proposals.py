@@ -158,6 +158,7 @@ class Proposals:
         self._leadership: tuple[NodeId | None, Term] = (replica.core.leader, replica.core.term)
         self._leadership_moved = trio.Event()
         self._leader_watchers: list[Callable[[], None]] = []
+        self._entry_watchers: list[Callable[[Sequence[Entry]], None]] = []
         self._serves_until = replica.serve_until
         self.last_lease_expiry = Instant(0)
         self._lapses = 0
@@ -186,6 +187,9 @@ class Proposals:
 
     def watch_leader(self, callback: Callable[[], None]) -> None:
         self._leader_watchers.append(callback)
+
+    def watch_entries(self, callback: Callable[[Sequence[Entry]], None]) -> None:
+        self._entry_watchers.append(callback)
 
     def may_serve(self) -> bool:
         # Always read the clock: servers rely on this to detect a machine suspend (`suspension.py`).
@@ -458,10 +462,12 @@ class Proposals:
             deliver(failure)
 
     def state_moved(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched) -> None:
-        """Records the outcomes of this node's proposals.
+        """Notifies the watchers of entries, and records the outcomes of this node's proposals.
 
         Retries a command whose entry was overwritten in another term.
         """
+        for callback in self._entry_watchers:
+            callback(entries)
         if not self._in_log.by_index:
             return
         for entry, outcome in zip(entries, outcomes, strict=True):

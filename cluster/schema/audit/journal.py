@@ -42,6 +42,7 @@ class ForgetChanges(Body, frozen=True, tag=36):
     """Internal: deletes the journal rows of the writes in `events`, whose audit records are now on a node's disk."""
 
     since: ClassVar[int] = features.AUDIT_JOURNAL.since
+    is_deferrable: ClassVar[bool] = True
 
     events: tuple[bytes, ...]
 

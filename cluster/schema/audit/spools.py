@@ -43,6 +43,7 @@ class RequestDrain(Body, frozen=True, tag=85):
     """The leader asks a node to stop serving and drain its spool, as the last step before its removal."""
 
     since: ClassVar[int] = features.AUDIT_DRAINS.since
+    is_deferrable: ClassVar[bool] = True
 
     node: NodeId
     must_drain: bool = True  # False cancels the request, because the removal has to wait after all.
@@ -52,6 +53,7 @@ class ReportSpool(Body, frozen=True, tag=86):
     """A node reports that its spool is drained, or that it serves again."""
 
     since: ClassVar[int] = features.AUDIT_DRAINS.since
+    is_deferrable: ClassVar[bool] = True
 
     node: NodeId
     is_drained: bool
@@ -69,6 +71,7 @@ class ReportDelivery(Body, frozen=True, tag=88):
     """A node reports that the audit store has all of its records from before `until`."""
 
     since: ClassVar[int] = features.DELIVERY_REPORTS.since
+    is_deferrable: ClassVar[bool] = True
 
     node: NodeId
     until: ClusterTime

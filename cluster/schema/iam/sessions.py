@@ -173,6 +173,7 @@ def is_revoked(state: StateReader, access_key: AccessKeyRecord) -> bool:
 
 class AssumeRole(Body, frozen=True, tag=122):
     since: ClassVar[int] = features.IDENTITIES.since
+    is_deferrable: ClassVar[bool] = True
 
     role_arn: str
     session: str
@@ -191,6 +192,7 @@ class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
     """Starts a session for a token that the proposer has verified. The caller has no access key."""
 
     since: ClassVar[int] = features.IDENTITIES.since
+    is_deferrable: ClassVar[bool] = True
 
     role_arn: str
     session: str
@@ -215,6 +217,7 @@ class RevokeRoleSessions(Body, frozen=True, tag=126):
 
 class GetSessionToken(Body, frozen=True, tag=127):
     since: ClassVar[int] = features.SESSION_TOKENS.since
+    is_deferrable: ClassVar[bool] = True
 
     seconds: int
     credential: NewCredential

@@ -29,6 +29,7 @@ class NoteKeyUses(Body, frozen=True, tag=84):
     """Internal: reports when a node last used these keys."""
 
     since: ClassVar[int] = features.KEY_LAST_USE.since
+    is_deferrable: ClassVar[bool] = True
 
     uses: tuple[tuple[KeyId, KeyUseRecord], ...]
 

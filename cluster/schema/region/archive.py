@@ -111,6 +111,7 @@ class RecordArchivedSnapshot(Body, frozen=True, tag=166):
     """Internal: a snapshot is in the archive."""
 
     since: ClassVar[int] = features.ARCHIVE.since
+    is_deferrable: ClassVar[bool] = True
 
     epoch: LogIndex
     snapshot: ArchivedSnapshot
@@ -120,6 +121,7 @@ class RecordArchivedSegment(Body, frozen=True, tag=167):
     """Internal: a segment is in the archive."""
 
     since: ClassVar[int] = features.ARCHIVE.since
+    is_deferrable: ClassVar[bool] = True  # Otherwise each segment would cause another.
 
     segment: ArchivedSegment
 

@@ -95,6 +95,8 @@ def precise_time(cluster_time: int) -> str:
 class Tick(Body, frozen=True, tag=34):
     """Internal, without fields: advances the time by its stamp, and cleans up a batch of expired rows."""
 
+    is_deferrable: ClassVar[bool] = True
+
 
 class ConfirmTime(Body, frozen=True, tag=70):
     """An operator confirms that the clocks are right, which lifts the hold on destruction after a clock jump."""

@@ -9,8 +9,11 @@ import trio
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.schema.commands import decode_payload
+from keycluster.cluster.schema.declaration import AfterRestore, Effect
+from keycluster.cluster.schema.keys.last_use import load_key_use
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.keys.records import KeyState, load_key
+from keycluster.cluster.schema.operations import DECLARATIONS
 from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
@@ -28,18 +31,64 @@ pytestmark = pytest.mark.slow
 
 
 def test_an_idle_region_writes_one_segment_an_hour(monkeypatch):
-    monkeypatch.setattr(segment_writer, "QUIET_ENTRIES_MAX", 20)  # 100 s of ticks.
+    monkeypatch.setattr(segment_writer, "DEFERRED_ENTRIES_MAX", 20)  # 100 s of ticks.
 
     async def body(scene):
-        (node,) = scene.region.up()
-        # The default intervals. At the simulator's, reports of audit deliveries would be as frequent as ticks.
-        await scene.restart(node, audit=replace(node.config.audit, deliver_seconds=300, digest_seconds=3_600))
-        await trio.sleep(45)  # The audit trail records the set-up.
+        await scene.come_to_rest()
         before = len(scene.store.objects)
         await trio.sleep(110)
         assert len(scene.store.objects) == before + 1
 
     play(body, shape=ALONE)
+
+
+def test_sessions_and_key_uses_wait_for_a_later_segment():
+    async def body(scene):
+        key_id = await scene.create_key()
+        await scene.come_to_rest()
+        before = scene.names("changes")
+        await scene.material_in_use(key_id)
+        for _ in range(70):
+            await scene.new_session()
+            await trio.sleep(1)
+        assert load_key_use(scene.region.view(), key_id) is not None
+        assert scene.names("changes") == before
+        assert await scene.warnings(scene.region.leader()) == []
+        await assert_no_gap(scene)
+
+    play(body, shape=ALONE)
+
+
+def test_deferred_entries_are_archived_once_they_are_large(monkeypatch):
+    monkeypatch.setattr(segment_writer, "DEFERRED_BYTES_MAX", 4_000)
+
+    async def body(scene):
+        await scene.come_to_rest()
+        before = len(scene.names("changes"))
+        for _ in range(30):
+            await scene.new_session()
+            await trio.sleep(1)
+        assert 1 <= len(scene.names("changes")) - before <= 5
+
+    play(body, shape=ALONE)
+
+
+def test_the_end_of_a_rotation_is_archived_although_its_command_is_deferrable():
+    async def body(scene):
+        key_id = await scene.create_key()
+        await scene.come_to_rest()
+        old = scene.key(key_id).current.id
+        await scene.client.rotate_key_on_demand(key_id=key_id)
+        await trio.sleep(5)
+        with await scene.replay() as replay:
+            assert load_key(replay.view, key_id).current.id != old
+
+    play(body, shape=ALONE)
+
+
+def test_no_deferrable_command_revokes_access():
+    writes = [one for one in DECLARATIONS if one.command and one.command.body.is_deferrable and one.restore]
+    assert {one.restore for one in writes} == {AfterRestore(Effect.GRANTS, has_steps=False)}
 
 
 def test_a_busy_region_writes_one_segment_a_second():

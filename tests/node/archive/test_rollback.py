@@ -50,6 +50,21 @@ def test_only_the_regions_own_segments_stop_it(is_forged, monkeypatch):
     play(body)
 
 
+def test_the_loss_of_one_sessions_revocation_is_detected():
+    """The revocation writes the same tables as a session's expiry, for which the archive doesn't hurry."""
+
+    async def body(scene):
+        await scene.come_to_rest()
+        session = await scene.new_session()
+        disks = {node: node.disk.files() for node in scene.region.up()}
+        await scene.client.revoke_role_sessions(access_key_id=session)
+        await trio.sleep(5)
+        assert not await cold_start(scene, disks)
+        scene.region.checks.failures.clear()  # They rightly report that the node has lost entries.
+
+    play(body, shape=ALONE)
+
+
 def test_a_node_that_has_only_missed_writes_stops_nothing():
     async def body(scene):
         next(iter(scene.region.up())).crash()

@@ -74,6 +74,15 @@ class Scene:
     async def create_key(self, **fields):
         return (await self.client.create_key(**fields)).key_metadata.key_id
 
+    async def new_session(self):
+        return (await self.client.sts.get_session_token(duration_seconds=900)).credentials.access_key_id
+
+    async def come_to_rest(self):
+        """Restarts the nodes with the default audit intervals, since the simulator's cause frequent writes."""
+        for node in list(self.region.up()):
+            await self.restart(node, audit=replace(node.config.audit, deliver_seconds=300, digest_seconds=3_600))
+        await trio.sleep(45)  # The audit trail records the set-up.
+
     async def material_in_use(self, key_id):
         return (await self.client.generate_data_key(key_id=key_id, key_spec="AES_256")).key_material_id
 
