@@ -189,7 +189,7 @@ async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path)
 @pytest.mark.slow
 async def test_one_members_hold_binds_the_leader(tmp_path: Path) -> None:
     """Even a learner's. A hold that comes too late doesn't keep its node out."""
-    held = KNOWN.newest - 1
+    held = max(version for version, fixes in FIXES.items() if fixes) - 1
     async with region_in_process(tmp_path) as region:
         region.versions = {"n0": OLDER}
         await region.found("n0")
@@ -201,7 +201,7 @@ async def test_one_members_hold_binds_the_leader(tmp_path: Path) -> None:
         await region.until(lambda: version_at(region, "n0") > FIRST)
         assert version_at(region, "n0") == noted(region, "n0") == held
         await region.until(lambda: f"held in version {held} by hold_version on n1;" in warnings(region, "n0"))
-        assert all(fix in warnings(region, "n0") for fix in FIXES[KNOWN.newest])
+        assert all(fix in warnings(region, "n0") for fix in FIXES[held + 1])
 
         await region.restart_with_hold("n1", None)
         await region.until(lambda: version_at(region, "n1") == KNOWN.newest)

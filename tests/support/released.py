@@ -9,7 +9,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9", "0.3.0": "ee4b82c", "0.4.0": "7ef812f"}
+COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9", "0.3.0": "ee4b82c", "0.4.0": "7ef812f", "0.5.0": "e35751e"}
 ROOT = Path(__file__).parents[2]
 
 

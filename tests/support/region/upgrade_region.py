@@ -42,6 +42,7 @@ class Release(StrEnum):
     SECOND = "0.2.0"
     THIRD = "0.3.0"
     FOURTH = "0.4.0"
+    FIFTH = "0.5.0"
     TODAYS = "today's"
 
     @property
