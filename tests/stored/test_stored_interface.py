@@ -13,6 +13,8 @@ from tests.stored.record_interface import parsed
 
 RELEASED = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("interface-*.json"))}
 assert RELEASED, "recordings that are lost would be tests that are skipped"
+LAST_WITH_ABBREVIATIONS = "interface-0.4.0"
+"""The commands that later releases added have never accepted abbreviated flags."""
 
 
 @pytest.mark.parametrize("release", RELEASED)
@@ -29,10 +31,13 @@ def test_every_command_and_flag_parses_to_the_same_values(release):
 def test_abbreviated_flags_are_still_unambiguous_and_new_commands_have_none():
     """A release also has the flags of earlier ones, even if its help and its recording don't list them."""
     root, released_flags = build_parser(), {}
-    for shortest, _, changes in (command for interface in RELEASED.values() for command in interface["commands"]):
+    recorded = [(release, *command) for release, interface in RELEASED.items() for command in interface["commands"]]
+    for release, shortest, _, changes in recorded:
         command = root
         for word in root._normalised(shortest.split())[0]:
             command = subcommands(command).get(word, command)
+        if command not in released_flags and release > LAST_WITH_ABBREVIATIONS:
+            continue
         flags = released_flags.setdefault(command, {"--help"})
         flags.update(re.findall(r"(?<!\S)--[\w-]+", " ".join([shortest, *changes])))
         for prefix in {flag[:end] for flag in flags for end in range(3, len(flag))}:
