@@ -166,6 +166,7 @@ CHECKS: Final = (
             "clock": _warning(machines.FIX_CLOCK),
             "time": _critical("Check all voters' clocks before anything else.", "region", "confirm-time", "--dry-run"),
             "destruction": _warning("Check the clocks, and see what waits.", "region", "confirm-time", "--dry-run"),
+            "retention": _warning("Check the clocks, and then confirm them.", "region", "confirm-time", "--dry-run"),
         },
         ("ClockOff", "TimeAhead", "TimeJumped"),
     ),

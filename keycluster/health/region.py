@@ -89,6 +89,14 @@ class AddressTest:
 
 
 @dataclass(frozen=True, slots=True)
+class CaFile:
+    """The observer's copy of the region's client CA."""
+
+    path: str
+    expires: float
+
+
+@dataclass(frozen=True, slots=True)
 class RegionHealth:
     nodes: tuple[NodeHealth, ...]
     newest: NodeStatusResponse | None
@@ -99,6 +107,7 @@ class RegionHealth:
     """The region's CAs. A string says why they are unknown."""
     own_clock_offset_s: float | None = None
     """The observer's clock minus cluster time, if it was measured."""
+    ca_file: CaFile | None = None
 
     @property
     def voters(self) -> list[NodeHealth]:

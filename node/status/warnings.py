@@ -8,6 +8,7 @@ from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX, ClockVerdict
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.keys.records import parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
+from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.region.clock import load_clock, load_correction
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.voids import command_name, load_quarantines
@@ -19,6 +20,7 @@ from keycluster.node.system.hardening import Hardening
 KEYS_NAMED: Final = 5
 KEYS_CHECKED: Final = 100
 CORRECTION_SHOWN_NS: Final = 3_600 * SECOND
+UNPROVEN_NS_MAX: Final = DAY
 
 
 def void_warning(view: StateView) -> str | None:
@@ -98,6 +100,20 @@ def destruction_warning(view: StateView, median: WallTime | None) -> str | None:
     return (
         f"after downtime or a clock jump, the destruction of these keys or their imported material waits: {named}. "
         "Confirming the time would destroy them (keycluster region confirm-time --dry-run)"
+    )
+
+
+def retention_warning(view: StateView) -> str | None:
+    """Retention goes by proven time, which makes up downtime only when an operator confirms the time."""
+    clock = load_clock(view)
+    # During a hold, `deletions_held_warning` gives the advice: an unconfirmed restore would reject `confirm-time`.
+    if clock is None or not clock.is_correctable or destruction_held(clock):
+        return None
+    if (unproven_ns := clock.median - clock.proven) <= UNPROVEN_NS_MAX:
+        return None
+    return (
+        f"after downtime or a clock jump, the archive and audit directories keep data {unproven_ns / DAY:,.1f} days "
+        "longer than keep_days. If the clocks are right, confirm them (keycluster region confirm-time --dry-run)"
     )
 
 

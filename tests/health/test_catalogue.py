@@ -19,7 +19,7 @@ from keycluster.cluster.wire.admin import (
 )
 from keycluster.health import limits
 from keycluster.health.catalogue import CHECKS, OTHER, run_checks
-from keycluster.health.region import AddressTest, assess
+from keycluster.health.region import AddressTest, CaFile, assess
 from tests.support.health.statuses import NAMES, NOW, backups, condition, member, status
 from tests.support.shipped_monitoring import ROOT, RULES
 
@@ -191,6 +191,17 @@ def test_certificates_that_only_doctor_sees():
         "the region's client CA expires in 1 min",
         "the certificate is from a key of the client CA that has been replaced",
     ]
+
+
+@pytest.mark.parametrize(
+    ("file_days", "ca_days", "severities"),
+    [(366, 999, []), (364, 999, ["advice"]), (6, 999, ["warning"]), (100, 100, [])],
+)
+def test_a_ca_file_that_expires_before_the_region_s_ca(file_days, ca_days, severities):
+    file, cas = CaFile("ca.pem", NOW + file_days * DAY_S), rotation(expires=NOW + ca_days * DAY_S)
+    health = replace(assess({}, [*map(status, NAMES)]), rotation=cas, ca_file=file)
+    [result] = [result for result in run_checks(health) if result.check.name == "certificates"]
+    assert [finding.severity for finding in (*result.findings, *result.advice)] == severities
 
 
 @pytest.mark.slow

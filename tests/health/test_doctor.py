@@ -276,6 +276,22 @@ async def test_voters_that_are_all_equally_wrong(tmp_path):
         await patient.finds("clocks", "the machine that runs this command is off by -")
 
 
+async def test_downtime_extends_retention_until_the_time_is_confirmed(tmp_path):
+    clock = WrongClock()
+    async with patient_region(tmp_path, environments={"n0": replace(real_environment(), clock=clock)}) as patient:
+        await patient.passes("clocks")
+        await patient.region.stop("n0")
+        clock.offset_s = 180 * 86_400
+        await patient.region.start("n0")
+        finding = await patient.finds("clocks", "180.0 days longer than keep_days")
+        await patient.run("status", status=None)
+        assert "confirm-time" in patient.output + patient.errors
+        await patient.run(finding["command"])
+        assert "would age by 180.0 days" in patient.output
+        await patient.run("region confirm-time")
+        assert "keep_days" not in str(await patient.checks())
+
+
 async def test_certificates(tmp_path):
     company = CompanyCa(tmp_path)
     company.renew(days=(-1, 3))

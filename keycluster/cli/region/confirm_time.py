@@ -23,7 +23,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     confirm = region_command(
         noun(commands, "region"),
         "confirm-time",
-        "confirm the clocks after a time jump, so that deletions resume",
+        "confirm the clocks after downtime or a jump, so that deletions resume",
         _confirm,
         description=DESCRIPTION,
     )
@@ -68,10 +68,17 @@ def _show(pages: "list[DescribeTimeResponse]", output: Output) -> None:
         {"ClockTime": times.clock_time, "ClusterTime": times.cluster_time, "ProvenTime": times.proven_time, "Due": due},
         lines=[
             f"the nodes' clocks show {when(times.clock_time)}",
-            "confirming them would destroy:" if due else "confirming them would destroy nothing",
+            "confirming them would destroy:" if due else "confirming them would destroy no key",
             *map(_line, due),
+            *_retention_lines(times),
         ],
     )
+
+
+def _retention_lines(times: "DescribeTimeResponse") -> list[str]:
+    days = round((times.clock_time - (times.proven_time or times.clock_time)) / 86_400, 1)
+    line = f"the archive and audit directories would age by {days:,} days, and lose the data older than keep_days"
+    return [line] if days > 0 else []
 
 
 def _line(due: "DueDestruction") -> str:

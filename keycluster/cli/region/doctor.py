@@ -7,9 +7,11 @@ import textwrap
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 import trio
+from cryptography import x509
 
 from keycluster import Endpoints
 from keycluster.cli.common.connection import client_for, endpoints_file, read_region, stored_access_key
@@ -17,7 +19,7 @@ from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.region.node_reports import STATUS_S_MAX, RegionReports
 from keycluster.health.catalogue import CHECKS, Result, run_checks
 from keycluster.health.findings import Finding, Severity, counted
-from keycluster.health.region import RegionHealth
+from keycluster.health.region import CaFile, RegionHealth
 
 _LABELS: Final = {"ok": "ok", "critical": "CRITICAL", "warning": "WARNING", "unknown": "NOT CHECKED"}
 _INDENT: Final = " " * 13
@@ -58,8 +60,22 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
     status = await reports.ask_region(lambda client: client.node_status())
     offset_s = None if isinstance(status, str) or status.cluster_time is None else time.time() - status.cluster_time
     rotation = await reports.ask_region(lambda client: client.describe_rotation())
+    nodes = await reports.ask_region(lambda client: client.list_nodes())
+    authority = None if isinstance(nodes, str) else nodes.authority
+    ca_file = await trio.to_thread.run_sync(_read_ca_file, region.ca_file, authority) if authority else None
     await reports.test_address()
-    return replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s)
+    return replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s, ca_file=ca_file)
+
+
+def _read_ca_file(path: str, authority: bytes) -> CaFile | None:
+    """Finds the region's CA in a file that may also have other regions' CAs, and older copies of this one."""
+    subject = x509.load_der_x509_certificate(authority).subject
+    try:
+        known = x509.load_pem_x509_certificates(Path(path).read_bytes())
+    except (OSError, ValueError):  # OpenSSL has accepted the file, and knows more formats.
+        return None
+    ends = [one.not_valid_after_utc.timestamp() for one in known if one.subject == subject]
+    return CaFile(path, max(ends)) if ends else None
 
 
 def _is_ignored(result: Result, ignored: Collection[str]) -> bool:

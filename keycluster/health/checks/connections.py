@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 
 from keycluster.client.command_lines import cli
 from keycluster.health.findings import Finding, Severity, duration
-from keycluster.health.limits import CERTIFICATE_S_MIN, LINK_LAG_S_MAX
-from keycluster.health.region import AddressTest, RegionHealth
+from keycluster.health.limits import CA_FILE_S_MIN, CERTIFICATE_S_MIN, LINK_LAG_S_MAX
+from keycluster.health.region import AddressTest, CaFile, RegionHealth
 
 RENEW: Final = "Renew the files in [aws] certificate and private_key. The node reloads them within seconds."
 BALANCE: Final = "Put a load balancer or a DNS name in front of all nodes, and set it as the public address."
@@ -84,10 +84,23 @@ def certificates(region: RegionHealth) -> Iterator[Finding]:
         if now is not None and ca.expires - now < CERTIFICATE_S_MIN:
             problem = f"the region's {ca.name} CA {_expiry(ca.expires - now)}"
             yield Finding(_severity(ca.expires - now), problem, "Renew the CAs.", cli("region", "authority", "renew"))
+        # If the CA itself hasn't been renewed, there is no newer certificate to fetch.
+        if ca.name == "client" and now is not None and region.ca_file and region.ca_file.expires < ca.expires:
+            yield from _outdated_ca_file(region.ca_file, now)
         if ca.nodes_behind:
             problem = f"the certificate is from a key of the {ca.name} CA that has been replaced"
             remedy = "Start the node, which then renews its certificate, or remove it."
             yield Finding(Severity.WARNING, problem, remedy, nodes=ca.nodes_behind)
+
+
+def _outdated_ca_file(file: CaFile, now: float) -> Iterator[Finding]:
+    if (left := file.expires - now) < CA_FILE_S_MIN:
+        yield Finding(
+            _severity(left) if left < CERTIFICATE_S_MIN else Severity.ADVICE,
+            f"the region's CA certificate in {file.path} {_expiry(left)}",
+            "Fetch the renewed certificate, and give the file to all clients. One with an expired copy can't connect.",
+            cli("endpoints", "update"),
+        )
 
 
 def _severity(left_s: float) -> Severity:
