@@ -140,6 +140,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert listed["NotCovered"]
     assert listed["LockedOut"]
     assert listed["LostKeyMaterial"]
+    check_the_tables(machines, listed["Writes"])
     assert "nothing was changed" in machines.run(*CONFIRM, "--replay", given=b"n\n", status=1)
     assert json.loads(machines.run(*CONFIRM, "--json"))["Writes"] == listed["Writes"]
     check_that_only_signed_records_count(machines, listed["Writes"])
@@ -160,6 +161,13 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     replays = machines.run("audit", "query", "trail", "--key", scene.keys["doomed"], "--operation", "Replay*", "--json")
     records = [json.loads(line) for line in replays.splitlines()]
     assert {record["recipientAccountId"] for record in records} == {"123456789012", ACCOUNT}
+
+
+def check_the_tables(machines, writes):
+    short, whole = machines.run(*CONFIRM), machines.run(*CONFIRM, "--list-all")
+    assert all(write["EventId"] in whole for write in writes)
+    assert all(write["EventId"] in short for write in writes if write["Status"] == "to replay")
+    assert not any(write["EventId"] in short for write in writes if write["Operation"].startswith("sts:"))
 
 
 def check_that_only_signed_records_count(machines, writes):

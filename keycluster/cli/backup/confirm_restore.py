@@ -11,9 +11,10 @@ from keycluster.cli.common.arguments import moment_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
-from keycluster.cli.common.progress import file_progress
+from keycluster.cli.common.progress import file_progress, logged_file_progress
 from keycluster.cli.common.trail_files import (
     MISTAKEN,
+    ReadProgress,
     add_bucket_options,
     listing,
     open_sources,
@@ -33,11 +34,21 @@ if TYPE_CHECKING:
 CALLS_IN_FLIGHT: Final = 16
 MEMBER_S_MAX: Final = 5.0
 KEY_BYTES_MAX: Final = 65_536
+NEED_TRAIL: Final = (
+    "list_all",
+    "replay",
+    "no_confirm",
+    "ignore",
+    "accept_unsigned",
+    "root_manages",
+    "since",
+    "public_key",
+)
 CONFIRMED: Final = "confirmed: access keys from before the restore work again; deletions resume in 24 hours"
 
 DESCRIPTION: Final = (
     "A backup lacks all later revocations, so a restored region rejects older access keys until this command "
-    "confirms the restore. With --trail it only lists the writes since the backup. With --trail and --replay it "
+    "confirms the restore. With --trail it only reviews the writes since the backup. With --trail and --replay it "
     "replays their revocations and then confirms, unless something needs your review (exit status 1). Without "
     "--trail it confirms without checking. See docs/operate/restore-replay.md."
 )
@@ -55,6 +66,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="the old region's audit trail: the directories of all its nodes, or s3://BUCKET[/PREFIX]",
     )
     add_bucket_options(parser)
+    parser.add_argument("--list-all", action="store_true", help="list every write, not only those that need a decision")
     parser.add_argument("--replay", action="store_true", help="replay the revocations, after a confirmation prompt")
     parser.add_argument(
         "--no-confirm",
@@ -95,7 +107,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _run(options: argparse.Namespace, output: Output) -> int:
     if options.trail is not None:
         return _review_and_replay(options, output)
-    for name in ("replay", "no_confirm", "ignore", "accept_unsigned", "root_manages", "since", "public_key"):
+    for name in NEED_TRAIL:
         if getattr(options, name):
             raise CommandFailed(f"--{name.replace('_', '-')} needs --trail", status=MISTAKEN)
     _confirm(options)
@@ -148,13 +160,13 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 
     if options.replay and output.json and not options.yes:
         raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
-    review = _review(options)
+    review = _review(options, output)
     planned = review.tasks(Status.TO_REPLAY, Status.UNSIGNED)
     _send(options, [task for task in planned if not task.needs_renames], dry_run=True)
     if not review.has_open_renames():
         _send(options, [task for task in planned if task.needs_renames], dry_run=True)
     if not output.json:
-        review.print(output)
+        review.print(output, lists_all=options.list_all)
     if not options.replay:
         output.result(
             review.as_json(is_confirmed=False), lines=["nothing was changed: add --replay to replay the revocations"]
@@ -183,7 +195,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     return 0
 
 
-def _review(options: argparse.Namespace) -> "Review":
+def _review(options: argparse.Namespace, output: Output) -> "Review":
     """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
     from keycluster.cli.backup.record_delivery import deliver_records, recent_files
     from keycluster.cli.backup.replay_report import ROLLED_BACK_TRAIL, Review
@@ -209,17 +221,13 @@ def _review(options: argparse.Namespace) -> "Review":
         with listing() as listed:
             files = list_files(sources, period=Period(since, ALWAYS.end), listed=listed)
             files = [file for file in files if f"/{restore.region}/" in file.name]
-        with file_progress("verifying", None, prints=False) as show:
+        with logged_file_progress("verifying (pass 1 of 2)", output) as show:
             coverage = check_coverage(
-                sources,
-                region=restore.region,
-                keys=keys,
-                since=since,
-                until=restore_time,
-                progress=lambda done, _total: show(done),
+                sources, region=restore.region, keys=keys, since=since, until=restore_time, progress=show
             )
         is_quiet = restore.from_archive and has_file_near(sources, restore.region, since, until=restore_time)
-        with readings(len(files)) as reading:
+        with logged_file_progress("reading (pass 2 of 2)", output) as show:
+            reading = ReadProgress(lambda done: show(done, len(files)))
             writes = plan_replay(
                 read_writes(
                     files, coverage, since=since, reporter=reading, era=restore.era, restored_era=restore.restored_era

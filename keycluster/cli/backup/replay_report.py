@@ -71,15 +71,32 @@ class Review:
             ways.append("add --ignore EVENT for a write that shouldn't count")
         return ", or ".join([*ways, "repeat the missing revocations yourself, and then confirm without --trail"])
 
-    def print(self, output: Output) -> None:
-        """Prints the writes as a table, followed by notes and warnings."""
+    def print(self, output: Output, *, lists_all: bool = False) -> None:
+        """Prints a table of the writes that need a decision, counts of the others, and then notes and warnings."""
         listed = self._listed()
-        output.table(COLUMNS, [_row(write) for write in listed], value=None)
+        shown, counted = (listed, []) if lists_all else self._split_by_decision(listed)
+        output.table(COLUMNS, [_row(write) for write in shown], value=None)
         counts = Counter(write.status for write in listed)
         summary = ", ".join(f"{counts[status]:,} {status}" for status in Status if counts[status])
         print(f"\n{len(listed):,} writes since the backup of {_time(self.backup_time)}{summary and ': '}{summary}")
-        for line in self._remarks(listed):
+        for line in (*_count_lines(counted), *self._remarks(listed)):
             print(printable(line))
+
+    def _split_by_decision(self, listed: Sequence[Write]) -> tuple[list[Write], list[Write]]:
+        """Returns the writes that need a decision, and the others."""
+        lost = find_lost_material(listed, restore_time=self.restore_time)
+        events = {event for writes in lost.values() for event in _event_ids(writes)}
+
+        # An attacker's EnableKey isn't replayed, but it keeps the owner's DisableKey from being replayed. So the last
+        # write to a revoked setting is shown, and the operator can --ignore it.
+        revoked = {task.step.slot for task in self.tasks(Status.SUPERSEDED, Status.TO_REPLAY)}
+        last = {step.slot: write for write in listed if not write.is_ignored for step in write.steps}
+        events.update(_event_ids([write for slot, write in last.items() if slot in revoked]))
+
+        shown, counted = list[Write](), list[Write]()
+        for write in listed:
+            (shown if _needs_decision(write) or write.record.event.event_id in events else counted).append(write)
+        return shown, counted
 
     def _remarks(self, listed: Sequence[Write]) -> Iterator[str]:
         for write in listed:
@@ -159,6 +176,22 @@ class Review:
         begin = self.earliest or self.backup_time
         gaps = (gap for gap in self.gaps if gap.end >= begin)
         return [Gap(max(gap.begin, begin), gap.end, gap.reason) for gap in gaps]
+
+
+def _needs_decision(write: Write) -> bool:
+    """Whether a write blocks the confirmation, may change the region, is ignored, or leaves work to the operator."""
+    if write.status not in (Status.NOTHING_TO_REVOKE, Status.SUPERSEDED, Status.NOT_REPLAYED):
+        return True
+    # A dependent task is replayed although the dry run found nothing to revoke.
+    return any(task.is_dependent for task in write.tasks) or bool(write.rule.advice or _notes(write))
+
+
+def _count_lines(counted: Sequence[Write]) -> Iterator[str]:
+    counts = Counter((write.record.event.operation, write.status) for write in counted)
+    for (operation, status), count in counts.most_common():
+        yield f"not listed: {operation} ({count:,}): {status}"
+    if counts:
+        yield "note: --list-all and --json list these too"
 
 
 def _lockout_lines(lockouts: Sequence[Lockout]) -> Iterator[str]:

@@ -1,9 +1,10 @@
 """Progress bars, on stderr if that is a terminal."""
 
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.output import Output
 
@@ -12,6 +13,10 @@ if TYPE_CHECKING:
 
 Show = Callable[[int], None]
 """A progress callback. Takes the amount completed so far."""
+ShowWithTotal = Callable[[int, int], None]
+"""A progress callback that also takes the total, for work that learns it only after it has begun."""
+
+LINE_EVERY_S: Final = 10.0
 
 
 @contextmanager
@@ -23,7 +28,7 @@ def byte_progress(title: str, total: int | None, output: Output) -> Iterator[Sho
     from rich.progress import DownloadColumn, TransferSpeedColumn  # Imported only here, because it is slow.
 
     with _bar(title, total, DownloadColumn(), TransferSpeedColumn()) as show:
-        yield show
+        yield lambda done: show(done, total)
 
 
 @contextmanager
@@ -35,7 +40,27 @@ def file_progress(title: str, total: int | None, *, prints: bool) -> Iterator[Sh
     from rich.progress import MofNCompleteColumn, TimeRemainingColumn
 
     with _bar(title, total, MofNCompleteColumn(), TimeRemainingColumn()) as show:
-        yield show
+        yield lambda done: show(done, total)
+
+
+@contextmanager
+def logged_file_progress(title: str, output: Output) -> Iterator[ShowWithTotal]:
+    """Shows progress in files. Without a terminal, as under `ssh` or `kubectl exec`, it prints lines instead."""
+    if sys.stderr.isatty():
+        from rich.progress import MofNCompleteColumn, TimeRemainingColumn
+
+        with _bar(title, None, MofNCompleteColumn(), TimeRemainingColumn()) as show:
+            yield show
+        return
+    printed = time.monotonic()
+
+    def print_line(done: int, total: int) -> None:
+        nonlocal printed
+        if not output.json and time.monotonic() - printed >= LINE_EVERY_S:  # With --json, scripts parse stderr too.
+            printed = time.monotonic()
+            print(f"{title}: {done:,} of {total:,} files", file=sys.stderr, flush=True)
+
+    yield print_line
 
 
 @contextmanager
@@ -47,7 +72,7 @@ def percent_progress(title: str, output: Output) -> Iterator[Show]:
     from rich.progress import TaskProgressColumn, TimeRemainingColumn
 
     with _bar(title, 100, TaskProgressColumn(), TimeRemainingColumn()) as show:
-        yield show
+        yield lambda done: show(done, 100)
 
 
 def _show_nothing(_done: int) -> None:
@@ -55,7 +80,7 @@ def _show_nothing(_done: int) -> None:
 
 
 @contextmanager
-def _bar(title: str, total: int | None, *columns: "ProgressColumn") -> Iterator[Show]:
+def _bar(title: str, total: int | None, *columns: "ProgressColumn") -> Iterator[Callable[[int, int | None], None]]:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 
@@ -65,4 +90,4 @@ def _bar(title: str, total: int | None, *columns: "ProgressColumn") -> Iterator[
         described, BarColumn(), *columns, console=Console(stderr=True), transient=True, redirect_stdout=False
     ) as bar:
         task = bar.add_task(title, total=total)
-        yield lambda done: bar.update(task, completed=done)
+        yield lambda done, total: bar.update(task, completed=done, total=total)

@@ -1,4 +1,4 @@
-"""The summary of a replay names the principals that it locks out, and the key material that is lost."""
+"""A replay's summary names the writes that need a decision, locked-out principals and lost key material."""
 
 import json
 
@@ -153,3 +153,43 @@ def test_lost_key_material_is_named(capsys):
     assert "the archive was behind, or its end was cut off" in printed
     review(ATTACH).print(Output(json=False))
     assert "lost:" not in capsys.readouterr().out
+
+
+def rows(found, capsys, **options):
+    """Returns the operations in the table, and the text below it."""
+    found.print(Output(json=False), **options)
+    table, _, below = capsys.readouterr().out.partition("\n\n")
+    return [line.split()[3] for line in table.splitlines()[1:]], below
+
+
+def test_routine_writes_are_only_counted(capsys):
+    routine = [*[write("sts:AssumeRole", {})] * 30, GRANT, write("RetireGrant", KEY | {"grantId": "new"})]
+    decisions = [
+        write("DisableKey", KEY),
+        write("CreateKey", {}, resources=on_key(arn("created"))),
+        write("ImportKeyMaterial", {"keyId": "imported"}),
+        write("SetAccountQuota", {}),
+        write("RevokeGrant", KEY),  # Incomplete.
+        write("OperationOfALaterRelease", {}),
+    ]
+    found = review(*routine, *decisions)
+    operations, below = rows(found, capsys)
+    assert operations == [one[0] for one in decisions]
+    assert below.startswith("38 writes since")
+    assert "not listed: sts:AssumeRole (30): not replayed\n" in below
+    assert "not listed: RetireGrant (1): nothing to revoke\n" in below
+
+    operations, below = rows(found, capsys, lists_all=True)
+    assert len(operations) == len(found.as_json(is_confirmed=False)["Writes"]) == 38
+    assert "not listed" not in below
+
+
+def test_the_write_that_undid_a_revocation_is_listed(capsys):
+    found = review(write("DisableKey", KEY), write("EnableKey", KEY), write("EnableKey", {"keyId": "other"}))
+    assert rows(found, capsys)[0] == ["EnableKey"]
+
+
+def test_a_write_that_is_replayed_despite_its_dry_run_is_listed(capsys):
+    found = review(write("iam:AddUserToGroup", ANN | TEAM))
+    assert found.writes[0].status is Status.NOTHING_TO_REVOKE
+    assert rows(found, capsys)[0] == ["iam:AddUserToGroup"]
