@@ -104,7 +104,7 @@ class Authoriser:
     def __init__(self, node: NodeState) -> None:
         self._node = node
         self._now = node.now
-        self._kept: dict[Permission, DecisionCache] = {}
+        self._kept: dict[Permission, DecisionCache | bool] = {}
         self._verdict_bytes = 0
         self._epoch = 0  # Counts the calls of `forget_decisions`.
         self._principals: dict[tuple[int, str], Principal] = {}
@@ -122,7 +122,7 @@ class Authoriser:
         permission = (key.number, self._caller_keys.get(caller.access_key_id) or self._find_caller_key(caller), action)
         kept = self._kept.get(permission)
         if kept is not None:
-            allowed = kept.find(caller, request, self._now)
+            allowed = kept if isinstance(kept, bool) else kept.find(caller, request, self._now)
             if allowed or (allowed is False and self._granted(caller, action, key, request)):
                 return
         asked: set[tuple[str, str]] = set()
@@ -138,10 +138,13 @@ class Authoriser:
         if self._verdict_bytes >= VERDICT_BYTES_MAX:
             self._kept.clear()
             self._verdict_bytes, kept = 0, None
-        if kept is None:
+        if not isinstance(kept, DecisionCache):
             kept = DecisionCache(action)
-        if size := kept.keep(asked, caller, request, self._now, allowed=verdict.reason is not Reason.GRANTED):
-            self._kept[permission] = kept
+        allowed = verdict.reason is not Reason.GRANTED
+        if size := kept.keep(asked, caller, request, self._now, allowed=allowed):
+            # Most decisions test no condition, and so hold for every request. Without a `DecisionCache`, they take a
+            # fraction of the memory. They still count in full, or expired sessions would fill the space again.
+            self._kept[permission] = kept if asked else allowed
             self._verdict_bytes += size
 
     def precompile(self, caller: Caller) -> None:

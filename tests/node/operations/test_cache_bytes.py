@@ -95,3 +95,17 @@ def test_rows_weigh_at_least_what_they_take() -> None:
     region.context.clear()
     used = growth(lambda: [region.may(alice, wire.EncryptRequest(key_id=key, plaintext=b"x")) for key in keys])
     assert used <= region.context.cache.statistics().bytes_kept
+
+
+@pytest.mark.slow
+def test_a_decision_without_conditions_is_small() -> None:
+    region = PolicyRegion()
+    users = [region.user(f"user{number}", allow("kms:Encrypt")) for number in range(20)]
+    requests = [wire.EncryptRequest(key_id=region.key(), plaintext=b"x") for _ in range(20)]
+
+    def decide_all() -> None:
+        assert all(region.may(user, request) for user in users for request in requests)
+
+    decide_all()  # Fills the other caches.
+    region.context.authoriser.forget_decisions()
+    assert growth(decide_all) <= 250 * len(users) * len(requests)
