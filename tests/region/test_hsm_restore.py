@@ -18,106 +18,18 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from keycluster.client.hsm.client import HsmClient
-from keycluster.client.hsm.credentials import read_credentials
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.applications import check_signs
-from tests.support.node.hsm.node_processes import CONFIG
-from tests.support.node.hsm.token.tokens import settings
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
-from tests.support.ports import free_address
-from tests.support.processes import ServerProcess, start_node
 from tests.support.region.dev_region import dev_region
+from tests.support.region.hsm_site import TENANT, HsmSite
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.nightly
 
-TENANT = "--tenant tenant --passphrase-file passphrase"
 USER = "--credentials ca.toml --password-file password"
-
-
-class Site:
-    """A tenant's machines: HSM node processes, and the command line."""
-
-    def __init__(self, directory: Path, kind: TokenKind, stack: ExitStack) -> None:
-        self._directory, self._kind, self._stack = directory, kind, stack
-        self.nodes: dict[str, ServerProcess] = {}
-
-    def run(self, line: str, status: int | None = 0):
-        command = [sys.executable, "-m", "keycluster", "hsm", *line.split(), "--json"]
-        done = subprocess.run(
-            command, cwd=self._directory, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
-        )
-        assert status in (None, done.returncode), done.stdout + done.stderr
-        return json.loads(done.stdout or done.stderr)
-
-    def configure(self, name: str) -> str:
-        text = CONFIG.format(name=name, address=free_address())
-        if self._kind is TokenKind.PKCS11:
-            module = settings(self._directory / f"{name}-softhsm")
-            variables = ", ".join(f"{key} = {json.dumps(value)}" for key, value in module.variables.items())
-            token = f'kind = "pkcs11"\nmodule = {json.dumps(module.path)}\nvariables = {{{variables}}}'
-            text = text.replace('kind = "software"', token)
-        (self._directory / f"{name}.toml").write_text(text)
-        return f"--config {name}.toml"
-
-    def start(self, name: str) -> None:
-        process = start_node(f"{name}.toml", is_hsm=True, log=self._directory / f"{name}.out", cwd=self._directory)
-        self.nodes[name] = self._stack.enter_context(process)
-        process.wait_for_line("is up")
-
-    def join(self, name: str) -> None:
-        self.run(f"join {self.configure(name)} {TENANT}")
-        self.start(name)
-        wait_for(
-            lambda: all(not m["Trouble"] and m["Reaches"] for m in self.run(f"status {TENANT}", None)["Members"]),
-        )
-
-    def client(self, user: str) -> HsmClient:
-        (path := self._directory / f"{user}.toml").unlink(missing_ok=True)
-        self.run(f"user credentials {user} --out {path.name} {TENANT}")
-        client = self._stack.enter_context(HsmClient(read_credentials(path), timeout_s=10))
-        client.log_in(user, "a password")
-        return client
-
-    def create_store(self, region, kms) -> tuple[str, str]:
-        """Founds a cluster of a and b. Returns its id, and that of its connected custom key store."""
-        created = self.run(f"init {self.configure('a')} {TENANT}")
-        self.start("a")
-        self.join("b")
-        self.run(f"register {TENANT} --endpoints {region.endpoints_file}")
-        store = kms.create_custom_key_store(
-            CustomKeyStoreName="ours",
-            CloudHsmClusterId=created["ClusterId"],
-            TrustAnchorCertificate=(self._directory / "tenant/ca.pem").read_text(),
-            KeyStorePassword=created["Password"],
-        )["CustomKeyStoreId"]
-        connect(kms, store)
-        return created["ClusterId"], store
-
-    def resume(self, region, kms, cluster: str, store: str) -> None:
-        """Starts the restored member c, adds d, and connects the store to them."""
-        self.start("c")
-        self.join("d")
-        self.run(f"register {TENANT} --endpoints {region.endpoints_file}")
-        # The region has changed kmsuser's password after the backup, or may have.
-        kms.disconnect_custom_key_store(CustomKeyStoreId=store)
-        password = self.run(f"users set kmsuser {TENANT}")["Password"]
-        kms.update_custom_key_store(CustomKeyStoreId=store, CloudHsmClusterId=cluster, KeyStorePassword=password)
-        connect(kms, store)
-
-    def destroy(self, name: str) -> None:
-        self.nodes[name].end()
-        (self._directory / f"{name}.key").unlink()
-        shutil.rmtree(self._directory / name)
-        if self._kind is TokenKind.PKCS11:
-            shutil.rmtree(self._directory / f"{name}-softhsm")
-
-
-def connect(kms, store: str) -> None:
-    kms.connect_custom_key_store(CustomKeyStoreId=store)
-    wait_for(lambda: kms.describe_custom_key_stores()["CustomKeyStores"][0]["ConnectionState"] == "CONNECTED")
 
 
 @pytest.mark.timeout(900)
@@ -126,8 +38,8 @@ def test_destroyed_cluster_is_restored_with_m_shares(tmp_path: Path, kind: Token
     for name, text in (("passphrase", "a long passphrase"), ("password", "a password"), ("tbs", "a certificate")):
         (tmp_path / name).write_text(text)
     with dev_region(tmp_path / "region", "--nodes", "1") as region, ExitStack() as stack:
-        site, kms = Site(tmp_path, kind, stack), region.boto3(region.node("n1"))
-        cluster, store = site.create_store(region, kms)
+        site, kms = HsmSite(tmp_path, kind, stack), region.boto3(region.node("n1"))
+        cluster, store = site.create_store(region.endpoints_file, kms)
         key = kms.create_key(Origin="AWS_CLOUDHSM", CustomKeyStoreId=store)["KeyMetadata"]["KeyId"]
         before = kms.encrypt(KeyId=key, Plaintext=b"before the backup")["CiphertextBlob"]
         site.run(f"enable-applications {TENANT}")
@@ -194,10 +106,10 @@ def test_a_cluster_lost_under_load_keeps_all_keys_and_revocations_older_than_a_m
         (tmp_path / name).write_text(text)
     without_proxies(monkeypatch)
     with moto_server("vault") as s3, dev_region(tmp_path / "region", "--nodes", "1") as region, ExitStack() as stack:
-        site, kms = Site(tmp_path, TokenKind.SOFTWARE, stack), region.boto3(region.node("n1"))
+        site, kms = HsmSite(tmp_path, TokenKind.SOFTWARE, stack), region.boto3(region.node("n1"))
         monkeypatch.setenv("KEYCLUSTER_ENVIRONMENT_FILE", str(tmp_path / "bucket.env"))
         monkeypatch.setenv("AWS_ENDPOINT_URL_S3", s3)
-        cluster, store = site.create_store(region, kms)
+        cluster, store = site.create_store(region.endpoints_file, kms)
         credentials = "".join(f"{name}={value}\n" for name, value in CREDENTIALS.items())
         (tmp_path / "bucket.env").write_text(credentials)
         site.run(f"enable-applications {TENANT}")

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -46,8 +46,18 @@ class Minio:
         return False
 
     def names(self, bucket: str) -> set[str]:
+        return set(self.sizes(bucket))
+
+    def sizes(self, bucket: str) -> dict[str, int]:
         pages = self.s3.get_paginator("list_objects_v2").paginate(Bucket=bucket)
-        return {found["Key"] for page in pages for found in page.get("Contents", [])}
+        return {found["Key"]: found["Size"] for page in pages for found in page.get("Contents", [])}
+
+    def requests(self, bucket: str) -> int:
+        """Returns the number of requests that the bucket has had, by MinIO's own count."""
+        with closing(HTTPConnection(self._address, timeout=30)) as connection:
+            connection.request("GET", f"/minio/metrics/v3/bucket/api/{bucket}")
+            lines = connection.getresponse().read().decode().splitlines()
+        return round(sum(float(line.split()[-1]) for line in lines if line.startswith("minio_bucket_api_total{")))
 
     def variables_allowing(self, *actions: str) -> dict[str, str]:
         """Returns `variables` with temporary credentials that allow only these actions."""
@@ -95,7 +105,7 @@ def minio_server(folder: Path, *buckets: str) -> Iterator[Minio]:
     """Runs a server with these buckets. Its data and its log are in `folder`."""
     address = free_address()
     variables = {"MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": PASSWORD, "HOME": str(folder)}
-    variables |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
+    variables |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_PROMETHEUS_AUTH_TYPE": "public"}
     words = ("server", "--quiet", "--address", address, folder / "minio")
     with ServerProcess(*words, log=folder / "minio.log", program=(program("minio"),), env=variables) as server:
         minio = Minio(address)
