@@ -105,8 +105,8 @@ class RecordStore:
         self._entropy = entropy
         self._records: dict[RecordId, tuple[int, Fact]] = {}
         self._order: list[tuple[int, RecordId]] = []
-        """Each local sequence number assigned so far, with its record's id, in ascending order. A rewritten record gets
-        a new number, and readers skip its old entry."""
+        """Local sequence numbers with their records' ids, in ascending order. A rewritten record gets a new number, and
+        readers skip its old entry until `_compact_order` drops it."""
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
@@ -176,8 +176,9 @@ class RecordStore:
 
     def after(self, place: int) -> Iterator[tuple[int, Fact]]:
         """Yields each record whose local sequence number is above `place`, with that number, in order."""
-        for position in range(bisect_right(self._order, place, key=lambda entry: entry[0]), len(self._order)):
-            came, name = self._order[position]
+        order = self._order  # `_compact_order` may replace the list while the caller waits between two records.
+        for position in range(bisect_right(order, place, key=lambda entry: entry[0]), len(order)):
+            came, name = order[position]
             known = self._records.get(name)
             if known is not None and known[0] == came:
                 yield came, known[1]
@@ -256,6 +257,8 @@ class RecordStore:
             self._index(place, record)
         for name in change.erased:
             self._records.pop(name, None)
+        if len(self._order) > 2 * len(self._records):
+            self._compact_order()
         self.keys.update(change.keys)
         for material in change.forgotten:
             self.keys.pop(material, None)
@@ -274,6 +277,12 @@ class RecordStore:
         self._order.append((place, name))
         if is_restriction(record):
             self.restrictions.setdefault(record.name.rpartition(b"/")[0], set()).add(record.name)
+
+    def _compact_order(self) -> None:
+        """Drops the entries of rewritten and erased records."""
+        # The last entry always stays. Otherwise its number would be reused, and peers would skip the new record.
+        kept = {self.last_place, *(place for place, _ in self._records.values())}
+        self._order = [entry for entry in self._order if entry[0] in kept]
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
         return [record.name for record in change.records if self.is_withheld(record)]

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, PasswordHash, UserFact
-from keycluster.node.hsm.state.record_store import RecordStore
+from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.tenant import new_tenant
 from keycluster.node.hsm.token.software import SoftwareToken
@@ -165,3 +165,20 @@ def test_facts_are_as_documented() -> None:
     signed = [b"keycluster/hsm/fact/1", vector["cluster"], 3, fact.name, fact.version, fact.origin, fact.content]
     key.verify(fact.signature, msgspec.msgpack.encode(signed), ec.ECDSA(hashes.SHA256()))
     assert material_name(fact) == vector["material"]
+
+
+def test_rewrites_keep_the_index_small_and_disturb_neither_readers_nor_sequence_numbers(tmp_path: Path) -> None:
+    first, second = MEMBERS
+    with member(tmp_path, ORIGINS[0]) as (state, _):
+        store = state.store
+        store.remember(StoreUpdate([first, first, second]))
+        reader = store.after(0)
+        assert next(reader) == (2, first)
+
+        store.remember(StoreUpdate([first] * 97))
+        assert len(store._order) == 2
+        assert list(reader) == [(3, second)]
+        assert list(store.after(3)) == [(100, first)]
+
+        store.remember(StoreUpdate([first], erased=[(first.kind, first.name)]))
+        assert store.last_place == 101
