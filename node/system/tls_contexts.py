@@ -9,6 +9,7 @@ import os
 import ssl
 from contextlib import suppress
 from functools import lru_cache
+from typing import Final
 
 import trio
 from cryptography import x509
@@ -24,6 +25,12 @@ from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import Renewable, TlsIdentity, Trusted, each_of, present
 from keycluster.node.system.client_hello import groups_in, is_cheap, should_use_p256, system_groups
 from keycluster.node.system.descriptors import open_memory_file
+
+CERTIFICATE_SESSIONS_MAX: Final = 32
+"""The most TLS 1.2 sessions with client certificates that a context caches before it is replaced.
+
+OpenSSL would cache 20,480 of 11 kB each, and Python can neither limit nor empty that cache. The number is small because
+an open connection keeps its replaced context alive."""
 
 
 class ServerContexts:
@@ -51,7 +58,7 @@ class ServerContexts:
             self._authenticates_quickly = self._is_quick()
         groups = groups_in(received)
         only_p256 = should_use_p256(groups, system_groups())
-        if only_p256 not in self._contexts:
+        if only_p256 not in self._contexts or self._is_full(self._contexts[only_p256]):
             try:
                 self._contexts[only_p256] = self._make(only_p256=only_p256)
             except OSError as error:  # Out of file descriptors. The next connection tries again.
@@ -65,6 +72,9 @@ class ServerContexts:
 
     def _wanted(self) -> tuple[TlsIdentity, Trusted | None]:
         return present(self._identity), None if self._client_ca is None else each_of(self._client_ca)
+
+    def _is_full(self, context: ssl.SSLContext) -> bool:
+        return self._client_ca is not None and context.session_stats()["number"] >= CERTIFICATE_SESSIONS_MAX
 
     def _is_quick(self) -> bool:
         """Whether the server's signature is cheap, and there are no client certificates to verify."""
