@@ -1,0 +1,72 @@
+"""Shrinks the product's caches in this process, so that a few calls fill them. Any further growth is a leak.
+
+A new cache fails the leak tests until its limit is listed here. One from `lru_cache` needs no entry.
+"""
+
+import functools
+import sys
+from importlib.machinery import PathFinder
+from operator import attrgetter
+
+ENTRIES = 4
+CANCELLED_TIMERS = {
+    "asyncio.base_events": {"_MIN_SCHEDULED_TIMER_HANDLES": ENTRIES},
+    "trio._core._run": {"DEADLINE_HEAP_MIN_PRUNE_THRESHOLD": ENTRIES},
+}
+"""The event loops keep this many cancelled timers before they prune them."""
+LIMITS = {
+    **CANCELLED_TIMERS,
+    "cluster.authorisation.stored_policies": {"CACHE._bytes_max": 64 << 10},
+    "cluster.store.database": {"CACHE_KIB": 32},
+    "cluster.store.log": {"TAIL_BYTES_MAX": 256},
+    "cluster.store.state": {"DIGESTS_KEPT": ENTRIES},
+    "node.api.sigv4": {"SIGNING_KEYS_MAX": ENTRIES, "FORMS_MAX": ENTRIES},
+    "node.consensus.raft_driver": {"DEFAULT_RETENTION.kept": 16, "DEFAULT_RETENTION.slack": ENTRIES},
+    "node.daemon.kms": {"default_cache_bytes": lambda _: 80 << 10},
+    "node.hsm.token.software": {"CACHED_KEYS_MAX": ENTRIES},
+    "node.hsm.token.software_applications": {"CACHED_KEYS_MAX": ENTRIES},
+    "node.operations.caches.grant_cache": {"ANSWER_BYTES_MAX": 4 << 10},
+    "node.operations.framework.authoriser": {
+        "VERDICT_BYTES_MAX": 8 << 10,
+        "PRINCIPALS_MAX": ENTRIES,
+        "SESSIONS_MAX": ENTRIES,
+        "CALLERS_MAX": ENTRIES,
+    },
+    "node.operations.framework.node_context": {"UNREVOKED_MAX": ENTRIES},
+    "node.system.tls_contexts": {"CERTIFICATE_SESSIONS_MAX": ENTRIES},
+}
+
+
+class _ShrinkingFinder:
+    """Sets a module's limits as soon as it is imported, before another module can copy them."""
+
+    @staticmethod
+    def find_spec(name, path, target=None):
+        limits = LIMITS.get(name.removeprefix("keycluster."))
+        if limits is None:
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        execute = spec.loader.exec_module
+
+        def execute_and_shrink(module):
+            execute(module)
+            for limit, value in limits.items():
+                attrgetter(limit)(module)  # Fails if the limit was renamed.
+                owner, _, field = limit.rpartition(".")
+                object.__setattr__(getattr(module, owner) if owner else module, field, value)
+
+        spec.loader.exec_module = execute_and_shrink
+        return spec
+
+
+def install() -> None:
+    lru_cache = functools.lru_cache
+
+    def small_lru_cache(maxsize=128, typed=False):
+        # An unbounded cache stays unbounded.
+        if callable(maxsize):
+            return lru_cache(ENTRIES, typed)(maxsize)
+        return lru_cache(maxsize and min(maxsize, ENTRIES), typed)
+
+    functools.lru_cache = small_lru_cache
+    sys.meta_path.insert(0, _ShrinkingFinder)
