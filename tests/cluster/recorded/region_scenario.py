@@ -1,4 +1,4 @@
-"""Generates a log of random archive, clock, address and key commands, in the release's newest region version.
+"""Generates a log of random archive, rollback, clock, settings and key commands, in the newest region version.
 
 Some commands are void. The release's own tests apply most of these in whole nodes, which `short_logs.py` doesn't see.
 """
@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from keycluster.cluster.raft.decisions import encode_decision
 from keycluster.cluster.raft.messages import Entry, EntryKind, encode_version
+from keycluster.cluster.schema.audit.spools import ReportDelivery
 from keycluster.cluster.schema.commands import CommandBody, encode_command, stamp
 from keycluster.cluster.schema.declaration import SentBy
 from keycluster.cluster.schema.keys.rotation import RotateKeyOnDemand
@@ -15,9 +16,12 @@ from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.region import archive
 from keycluster.cluster.schema.region.clock import ConfirmTime, CorrectTime, Tick
 from keycluster.cluster.schema.region.public_address import DeletePublicAddress, SetPublicAddress
+from keycluster.cluster.schema.region.restore import NoteRollback
+from keycluster.cluster.schema.region.settings import RecordSettings, SettingsRecord
 from keycluster.cluster.versions import FIRST, KNOWN
 from tests.cluster.recorded.recording import Step
 from tests.cluster.recorded.scenario import DAY_S, HASH, Story, found, on_a_key
+from tests.support.key_machine import FOUNDING
 
 COMMAND_COUNT: Final = 1_000
 URLS: Final = ("https://kms.example.net", "https://[2001:db8::1]:8443", "http://kms.example.net", "https://a/b", "")
@@ -65,6 +69,15 @@ class RegionStory(Story):
         address = SetPublicAddress(self.pick(*URLS), self.pick("", "", "not PEM"), self.pick(True, False))
         return self.pick(address, address, DeletePublicAddress())
 
+    def fork_command(self) -> CommandBody:
+        fork = archive.NoteFork(self.pick(*"aab"), self.pick(0, len(self.entries)))
+        return self.pick(fork, fork, archive.AcknowledgeFork())
+
+    def report_command(self) -> CommandBody:
+        node, until = self.pick(*[FOUNDING.member.node] * 3, "absent"), self.pick(self.time, self.time * 2, 1, -1)
+        settings = SettingsRecord("{}", (("AWS_ENDPOINT_URL_S3", self.pick(*URLS)),))
+        return self.pick(ReportDelivery(node, until, 0, 300, self.pick(True, False)), RecordSettings(settings))
+
     def append(self, kind: EntryKind, payload: bytes) -> int:
         """Appends an entry without applying it, and returns its index."""
         self.entries.append(Entry(self.term, len(self.entries) + 1, kind, payload))
@@ -73,7 +86,8 @@ class RegionStory(Story):
     def step(self) -> None:
         if self.random.random() < 0.04:
             self.keys.append(self.create_key().key_id)
-        body = self.pick(*[self.archive_command, self.key_command] * 3, self.clock_command, self.address_command)()
+        rarer = self.clock_command, self.address_command, self.fork_command, self.report_command
+        body = self.pick(*[self.archive_command, self.key_command] * 3, *rarer)()
         is_internal = COMMANDS[type(body)].sent_by is SentBy.REGION
         caller = self.pick(*[self.region_speaks if is_internal else self.caller] * 15, self.other)
         if self.region.version < KNOWN.newest or self.random.random() < 0.97:
@@ -95,4 +109,10 @@ def write_region_log() -> list[Step]:
         story.apply_payload(encode_version(version + 1), EntryKind.VERSION)
     for _ in range(COMMAND_COUNT):
         story.step()
+    for _ in range(COMMAND_COUNT // 20):  # These come last, because a rollback locks the story's callers out.
+        index = len(story.entries)
+        rollback = NoteRollback(story.pick(*"aab"), index - 1, story.time, index + 5)
+        for body in (story.archive_command(), rollback, story.fork_command()):
+            story.apply(body, caller=story.region_speaks)
+        story.apply(story.key_command())
     return story.steps()
