@@ -28,11 +28,13 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
+from keycluster.client.endpoints import read_endpoints
 from keycluster.node.hsm.config import load_hsm_config
 from tests.support.region import buggy_handler
 from tests.support.region.archived_region import until_archived
 from tests.support.released import released_python
 from tests.support.stored.features import MESSAGE, TIMEOUT_S, UNDELIVERED_CONTEXT
+from tests.support.stored.standby import DAILY, EXPECTED, MAIN, STANDBY, UNAPPROVED_CALL, Expected
 from tests.support.stored.stored_region import (
     ACCESS,
     BACKUP,
@@ -44,6 +46,7 @@ from tests.support.stored.stored_region import (
     FEATURES,
     HEAD,
     HSM,
+    HSM_BACKUPS,
     KEYCLUSTER,
     LINKED,
     MANIFEST,
@@ -59,14 +62,15 @@ from tests.support.stored.stored_region import (
     pack,
 )
 from tests.support.stored.timelines import ARCHIVE, TIMELINES, USER, StoredTimeline, Timelines
+from tests.support.waiting import until
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.4.0"
+RELEASE = "0.5.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
 PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
 HSMS = ("hsm-a", "hsm-b")
-NETWORK = "127.41.10"
+NETWORK = "127.41.11"
 """Each recording has its own addresses, so that their tests can run concurrently. Change this for each release."""
 PUBLIC_ADDRESS = "https://kms.example.net"
 BUGGY = (buggy_handler.__file__, "CreateGroup")
@@ -212,17 +216,20 @@ class Recording(StoredRegion):
             self.run(*KEYCLUSTER, *rotate)
         self.run(*program, *rotate, "--confirm", re.findall(r"--confirm ([\w-]+)", str(plan.value))[0])
 
+    def create_officers(self, noun: str) -> list[str]:
+        """Generates their keys, and returns the options of `quorum set`."""
+        for name in OFFICERS:
+            key = (f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
+            self.run(*KEYCLUSTER, noun, "quorum", "new-key", *key)
+        return ["--threshold=2", *(f"--officer={name}={CUSTODY}/{name}.key.pub" for name in OFFICERS)]
+
     def back_up_with_quorum(self) -> None:
         """Turns quorum approval on, and backs up the HSM cluster."""
-        hsm = (*KEYCLUSTER, "hsm")
-        for name in OFFICERS:
-            self.run(*hsm, "quorum", "new-key", f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
-        officers = (f"--officer={name}={CUSTODY}/{name}.key.pub" for name in OFFICERS)
-        self.run_approved("quorum", "set", "--threshold", "2", *officers)
+        self.run_approved("quorum", "set", *self.create_officers("hsm"))
         self.run_approved("backup", "create", f"{CUSTODY}/hsm.backup")
 
-    def create_recovery_key(self) -> None:
-        self.run(*KEYCLUSTER, "recovery-key", "create", *self._access, "--shares", "2/3", "--shares-to", SHARES)
+    def create_recovery_key(self, *options: str) -> None:
+        self.operate("recovery-key", "create", "--shares", "2/3", "--shares-to", SHARES, *options)
 
     def back_up(self) -> None:
         self.run(*KEYCLUSTER, "backup", *self._access, BACKUP)
@@ -243,7 +250,7 @@ class Recording(StoredRegion):
 
     def tidy(self) -> None:
         """Removes the logs, and the endpoints file's path into this directory."""
-        self._change_endpoints({"ca_file": CA_FILE})
+        self.change_endpoints({"ca_file": CA_FILE})
         for log in self.folder.glob("*/*.log"):
             log.unlink()
 
@@ -252,10 +259,10 @@ class Recording(StoredRegion):
         return nodes
 
     def _list(self, nodes: list[dict[str, str]]) -> None:
-        self._change_endpoints({"regions": {REGION: {"nodes": nodes}}})
+        self.change_endpoints({"regions": {REGION: {"nodes": nodes}}})
 
-    def _change_endpoints(self, changes: dict[str, Any]) -> None:
-        path = self.folder / ENDPOINTS
+    def change_endpoints(self, changes: dict[str, Any], name: str = ENDPOINTS) -> None:
+        path = self.folder / name
         path.write_text(json.dumps(json.loads(path.read_text()) | changes, indent=2))
 
 
@@ -365,11 +372,14 @@ async def archived_key(client: KeyClient) -> tuple[str, list[bytes]]:
     """Creates and rotates a key. Returns its id, and a ciphertext under each material."""
     key = (await client.create_key()).key_metadata.key_id
     old = await client.encrypt(key_id=key, plaintext=MESSAGE)
+    return key, [old.ciphertext_blob, await encrypted_after_rotation(client, key)]
+
+
+async def encrypted_after_rotation(client: KeyClient, key: str) -> bytes:
     await client.rotate_key_on_demand(key_id=key)
     while (await until_archived(client)).backups.archive.waiting_keys:  # noqa: ASYNC110 (another process)
         await trio.sleep(0.1)
-    new = await client.encrypt(key_id=key, plaintext=MESSAGE)
-    return key, [old.ciphertext_blob, new.ciphertext_blob]
+    return (await client.encrypt(key_id=key, plaintext=MESSAGE)).ciphertext_blob
 
 
 def hsm_rotation(region: Recording, *, first_host: int, is_interrupted: bool) -> list[str]:
@@ -387,12 +397,96 @@ def hsm_rotation(region: Recording, *, first_host: int, is_interrupted: bool) ->
     return [FEATURES, TRAIL, HSM, CUSTODY]
 
 
+def automatic_hsm_backups(region: Recording) -> list[str]:
+    """The application key "later" is missing from each member's first backup."""
+    region.found(Machine("a1", "room-a", f"{NETWORK}.60"))
+    region.found_hsm_cluster(61)
+    region.fill_features()
+    region.fill_hsm_cluster()
+    (region.folder / HSM_BACKUPS).mkdir()
+    # The cluster stores an absolute path. This one leads into the recording, wherever it is unpacked.
+    region.run(*KEYCLUSTER, "hsm", "backup", "enable", f"/proc/self/cwd/{HSM_BACKUPS}", *OFFICER)
+    region.generate_application_key("later")
+    region.wait_for_hsm_backups()
+    region.stop()
+    return [FEATURES, TRAIL, HSM, CUSTODY, HSM_BACKUPS]
+
+
+def standby_and_quorum(region: Recording) -> list[str]:
+    settings = f'[archive]\nobjects = "../{ARCHIVE}"\n'
+    region.found(Machine(MAIN, "site-a", f"{NETWORK}.70"))
+    region.operate("recovery-key", "create", "--shares", "2/3", "--shares-to", "former-shares")
+    region.create_recovery_key("--replace")
+    region.stop()  # The archive begins only now, so that one set of shares opens all of it.
+    region.config(MAIN).write_text(region.config(MAIN).read_text() + settings)
+    region.start()
+    trio.run(region.serve)
+    ciphertexts = trio.run(lose_keys_in_rollback, region)
+    rotated, returned, lost = ciphertexts
+
+    region.admit(Machine(STANDBY, "site-b", f"{NETWORK}.71", role="learner", settings=settings))
+    for voter in (STANDBY, MAIN):
+        region.operate("region", "switchover", voter)
+
+    region.operate("access-key", "create", "--account", ACCOUNT, "--scope", "daily", "--save", DAILY)
+    region.change_endpoints({"ca_file": CA_FILE}, DAILY)
+    for name in (CUSTODY, HSM):
+        (region.folder / name).mkdir()
+    (region.folder / HSM / PASSPHRASE).write_text("the officers' passphrase\n")
+    region.run_approved_in_region("region", "quorum", "set", *region.create_officers("region"))
+    for key in (rotated, returned):
+        region.run_approved_in_region("key", "take-back", ARCHIVE, key, "--yes", *region.shares())
+    expected = Expected(returned, lost, ciphertexts, trio.run(leave_request_open, region))
+    (region.folder / EXPECTED).write_bytes(msgspec.json.encode(expected))
+    region.stop()
+    return [ARCHIVE, EXPECTED, SHARES, TRAIL, CUSTODY, HSM, DAILY]
+
+
+async def lose_keys_in_rollback(region: Recording) -> dict[str, list[bytes]]:
+    """Returns the ciphertexts of a key that loses its last rotation, and of two lost keys."""
+    data, old_disk = region.folder / MAIN / "data", region.folder / "old-disk"
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
+        key, earlier = await archived_key(client)
+        region.stop()
+        shutil.copytree(data, old_disk)
+        region.start()
+        await region.serve()
+        rotated = [*earlier, await encrypted_after_rotation(client, key)]
+        ciphertexts = dict([(key, rotated), await archived_key(client), await archived_key(client)])
+    region.stop()
+    shutil.rmtree(data)
+    old_disk.rename(data)
+    timelines = f"{ARCHIVE}/*/*/snapshots"  # The node begins another once it has noticed the rollback.
+    count = len([*region.folder.glob(timelines)])
+    region.start()
+    await until(lambda: len([*region.folder.glob(timelines)]) > count)
+    region.stop()
+
+    recovered = region.folder / "recovered.json"
+    region.run(*KEYCLUSTER, "access-key", "recover", "--config", region.config(MAIN), "--save", recovered)
+    region.start()
+    async with KeyClient(read_endpoints(recovered), timeout=TIMEOUT_S) as client:
+        await client.confirm_restore()
+    return ciphertexts
+
+
+async def leave_request_open(region: Recording) -> str:
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
+        with pytest.raises(errors.ApprovalRequiredException):
+            await client.create_access_key(**UNAPPROVED_CALL)
+        await until_archived(client)
+        (request,) = (await client.describe_custody()).requests
+    return request.approval_request_id
+
+
 SCENARIOS: dict[str, Callable[[Recording], list[str]]] = {
     "three-nodes": three_nodes,
     "setup": node_from_setup,
     "timelines": two_timelines,
     "hsm-rotated": partial(hsm_rotation, first_host=40, is_interrupted=False),
     "hsm-rotating": partial(hsm_rotation, first_host=50, is_interrupted=True),
+    "hsm-automatic": automatic_hsm_backups,
+    "standby": standby_and_quorum,
 }
 """Each returns the files to pack besides the nodes and the endpoints file. Nodes that still run are then killed."""
 

@@ -16,6 +16,7 @@ from tests.support.stored.stored_region import (
     OFFICER,
     SHARES,
     StoredRegion,
+    newest_in_ci,
     recordings,
     runnable,
 )
@@ -56,7 +57,7 @@ async def test_rotated_cluster_serves_keys_from_before_and_after(region: StoredR
     assert not json.loads(region.run(*HSM, "status", *OFFICER, "--json"))["IsRotating"]
 
 
-@pytest.mark.parametrize("region", ROTATING, indirect=True)
+@pytest.mark.parametrize("region", newest_in_ci(ROTATING), indirect=True)
 async def test_interrupted_rotation_is_finished(region: StoredRegion) -> None:
     """The shares that the release handed out open the backup with which the rotation ends."""
     await start(region)

@@ -27,9 +27,9 @@ from keycluster.cluster.schema.keys import grants
 from keycluster.cluster.schema.keys.aliases import AliasRecord
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord
 from keycluster.cluster.schema.keys.records import KeyRecord
-from keycluster.cluster.schema.multi_region import links
+from keycluster.cluster.schema.multi_region import comparisons, links
 from keycluster.cluster.schema.records import EMPTY_ROW, Record, Table, decode_record, encode_record
-from keycluster.cluster.schema.region import backups, rotation
+from keycluster.cluster.schema.region import backups, custody, rotation
 from keycluster.cluster.schema.region.archive import ArchiveRecord
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.clock import ClockRecord
@@ -102,11 +102,16 @@ SINCE_VERSION_3: dict[Table, type[Record]] = {
 }
 TABLES = {"0.1.0": RECORDS, "0.2.0": RECORDS | SINCE_VERSION_2, "0.3.0": RECORDS | SINCE_VERSION_2 | SINCE_VERSION_3}
 TABLES["0.4.0"] = TABLES["0.3.0"] | {Table.INSTANCE_PROFILES: InstanceProfileRecord}
+TABLES["0.5.0"] = TABLES["0.4.0"] | {
+    Table.CUSTODY_CHANGES: custody.CustodyHistory,
+    Table.COMPARISONS: comparisons.ComparisonRecord,
+}
 OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
     "setup": {Table.PUBLIC_ADDRESS: PublicAddressRecord},
     "timelines": {Table.ARCHIVE: ArchiveRecord, Table.VOIDS: VoidsRecord},
     "hsm-rotated": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-rotating": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
+    "hsm-automatic": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
 }
 """The other kinds of recordings, and the tables for which they exist."""
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have only a key.
@@ -126,9 +131,9 @@ def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(("kind", "archive"), [(kind, name) for kind in OTHER_TABLES for name in recordings(kind)])
 def test_rows_of_the_other_recordings_keep_their_bytes(kind: str, archive: str, tmp_path: Path) -> None:
     region = unpack(recordings(kind)[archive], tmp_path)
-    (name,) = region.names
     tables = TABLES[archive.rpartition("-")[2]] | OTHER_TABLES[kind]
-    read_node(region.folder / name, tables, required={*OTHER_TABLES[kind]})
+    for name in region.names:
+        read_node(region.folder / name, tables, required={*OTHER_TABLES[kind]})
 
 
 def read_node(

@@ -11,13 +11,21 @@ from keycluster import KeyClient
 from keycluster.node.config import load_config
 from tests.support.stored.contents import check_contents
 from tests.support.stored.features import TIMEOUT_S
-from tests.support.stored.stored_region import BACKUP, ENDPOINTS, KEYCLUSTER, StoredRegion, recordings, runnable
+from tests.support.stored.stored_region import (
+    BACKUP,
+    ENDPOINTS,
+    KEYCLUSTER,
+    StoredRegion,
+    newest_in_ci,
+    recordings,
+    runnable,
+)
 
 FROM_SETUP = recordings("setup")
 PUBLIC_HOST = "kms.example.net"
 
 
-@pytest.fixture(params=FROM_SETUP)
+@pytest.fixture(params=newest_in_ci(FROM_SETUP))
 def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredRegion]:
     with runnable(FROM_SETUP[request.param], tmp_path) as unpacked:
         yield unpacked

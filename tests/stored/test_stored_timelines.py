@@ -14,7 +14,15 @@ import pytest
 from keycluster import KeyClient, errors
 from tests.support.region.archived_region import until_archived
 from tests.support.stored.features import MESSAGE, TIMEOUT_S
-from tests.support.stored.stored_region import CA_FILE, ENDPOINTS, KEYCLUSTER, StoredRegion, recordings, runnable
+from tests.support.stored.stored_region import (
+    CA_FILE,
+    ENDPOINTS,
+    KEYCLUSTER,
+    StoredRegion,
+    newest_in_ci,
+    recordings,
+    runnable,
+)
 from tests.support.stored.timelines import ARCHIVE, USER, StoredTimeline, timelines_of
 from tests.support.waiting import until
 
@@ -24,7 +32,7 @@ WITH_TIMELINES = recordings("timelines")
 ACCOUNT = "111122223333"
 
 
-@pytest.fixture(params=WITH_TIMELINES)
+@pytest.fixture(params=newest_in_ci(WITH_TIMELINES))
 def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredRegion]:
     with runnable(WITH_TIMELINES[request.param], tmp_path) as unpacked:
         unpacked.set_clock(unpacked.packed_at)  # Two weeks later, the node may prune the release's objects.

@@ -31,6 +31,11 @@ parts of this layout that they need:
     hsm-rotated-RELEASE    an HSM cluster after `hsm rotate`; custody/ has the backups and shares from before and after
     hsm-rotating-RELEASE   the same, killed when only its first member had a certificate from the new CA
 
+From release 0.5.0 on there are also:
+
+    standby-RELEASE        a voter and its standby, with an archive, a quorum and `Expected` of standby.py
+    hsm-automatic-RELEASE  an HSM cluster and its automatic backups, in hsm-backups/
+
 Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
 a readable file looks like an AWS key that was committed by mistake.
 
@@ -103,11 +108,13 @@ CRYPTO_USER: Final = ("--credentials", "custody/ca.toml", "--password-file", "hs
 TIME: Final = "time"
 NEW_SHARES: Final = "custody/new-shares"
 NEW_BACKUP: Final = "custody/rotated.backup"
+HSM_BACKUPS: Final = "hsm-backups"
 LOG: Final = "node.log"
 KEYCLUSTER: Final = ("-m", "keycluster")
 START_S_MAX: Final = 60.0
 STOP_S_MAX: Final = 40.0
 COMMAND_S_MAX: Final = 60.0
+HSM_BACKUP_S_MAX: Final = 120.0
 PORTS_FREE_S_MAX: Final = 60.0
 
 
@@ -290,16 +297,27 @@ class StoredRegion:
         assert done.returncode == 0, done.stderr or done.stdout
         return done.stdout
 
+    def operate(self, *words: str | Path) -> str:
+        """Runs a `keycluster` command with the endpoints file."""
+        return self.run(*KEYCLUSTER, *words, "--endpoints", ENDPOINTS)
+
     def run_approved(self, *words: str | Path) -> str:
         """Runs an officer's `hsm` command, and approves its request as a quorum of the officers."""
+        return self._run_approved("hsm", ("hsm", *words, *OFFICER))
+
+    def run_approved_in_region(self, *words: str | Path) -> str:
+        """Runs an operator's command, and approves its one request as a quorum of the region's officers."""
+        return self._run_approved("region", (*words, "--endpoints", ENDPOINTS))
+
+    def _run_approved(self, noun: str, words: tuple[str | Path, ...]) -> str:
         with ThreadPoolExecutor(1) as pool:
-            command = pool.submit(self.run, *KEYCLUSTER, "hsm", *words, *OFFICER, "--approvals", CUSTODY)
+            command = pool.submit(self.run, *KEYCLUSTER, *words, "--approvals", CUSTODY)
             while not (requests := list((self.folder / CUSTODY).glob("*.request"))):
                 assert not command.done(), f"it asked for no approval: {command.result()}"
                 time.sleep(0.05)
             for name in OFFICERS[:2]:
-                key = ("--key", f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
-                self.run(*KEYCLUSTER, "hsm", "quorum", "approve", *requests, *key, "--yes")
+                key = ("--key-file", f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
+                self.run(*KEYCLUSTER, noun, "quorum", "approve", *requests, *key, "--yes")
             return command.result()
 
     def start(self, *names: str, program: tuple[str | Path, ...] = KEYCLUSTER) -> None:
@@ -322,6 +340,10 @@ class StoredRegion:
         log, program = config.with_suffix(".log"), self._command(KEYCLUSTER)
         process = self._hsms[config.stem] = start_node(config, is_hsm=True, log=log, program=program, cwd=self.folder)
         process.wait_until(lambda: _is_listening(listen))
+
+    def wait_for_hsm_backups(self) -> None:
+        status = (*KEYCLUSTER, "hsm", "backup", "status", *OFFICER)
+        wait_for(lambda: "every key is in a backup" in self.run(*status), seconds_max=HSM_BACKUP_S_MAX)
 
     def restore_hsm(self, backup: str, shares: str) -> None:
         """Restores the HSM cluster on a new member and starts it. Deletes the crypto user's outdated credentials."""
