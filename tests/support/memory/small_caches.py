@@ -20,6 +20,7 @@ LIMITS = {
     "cluster.store.database": {"CACHE_KIB": 32},
     "cluster.store.log": {"TAIL_BYTES_MAX": 256},
     "cluster.store.state": {"DIGESTS_KEPT": ENTRIES},
+    "h2.connection": {"H2Connection.MAX_CLOSED_STREAMS": ENTRIES},
     "node.api.sigv4": {"SIGNING_KEYS_MAX": ENTRIES, "FORMS_MAX": ENTRIES},
     "node.consensus.raft_driver": {"DEFAULT_RETENTION.kept": 16, "DEFAULT_RETENTION.slack": ENTRIES},
     "node.daemon.kms": {"default_cache_bytes": lambda _: 80 << 10},
@@ -53,7 +54,9 @@ class _ShrinkingFinder:
             for limit, value in limits.items():
                 attrgetter(limit)(module)  # Fails if the limit was renamed.
                 owner, _, field = limit.rpartition(".")
-                object.__setattr__(getattr(module, owner) if owner else module, field, value)
+                holder = getattr(module, owner) if owner else module
+                # `setattr` refuses a frozen dataclass, and `object.__setattr__` a class.
+                (setattr if isinstance(holder, type) else object.__setattr__)(holder, field, value)
 
         spec.loader.exec_module = execute_and_shrink
         return spec
