@@ -1,4 +1,4 @@
-"""Measures `SyncKeyClient`: the memory of `map`, and 32 threads on one client against release 0.5.0."""
+"""Measures `SyncKeyClient`: the memory of `map`, and 32 threads on one client against release 0.4.0."""
 
 import os
 import statistics
@@ -45,12 +45,12 @@ def measure(tmp_path):
 
 
 @pytest.mark.timeout(900)
-def test_threads_are_no_slower_than_in_the_last_release(measure):
-    pythons = sys.executable, released_python("0.5.0")
+def test_threads_are_no_slower_than_in_release_0_4_0(measure):
+    pythons = sys.executable, released_python("0.4.0")
     rounds = [[measure(python, RATE_OF_THREADS) for python in pythons] for _ in range(ROUNDS)]
     ratios = [new / old for new, old in rounds]
-    print(f"32 threads: {statistics.median(ratios):.2f} of 0.5.0's rate ({min(ratios):.2f} to {max(ratios):.2f})")
-    assert statistics.median(ratios) >= 0.9  # With 1, noise would fail an unchanged client in every second run.
+    print(f"32 threads: {statistics.median(ratios):.2f} of 0.4.0's rate ({min(ratios):.2f} to {max(ratios):.2f})")
+    assert statistics.median(ratios) >= 1
 
 
 @pytest.mark.timeout(900)
