@@ -644,5 +644,25 @@ DELIVERY_REPORTS: Final = Feature(
     details="command 88, and the last five fields of a row in table 65",
 )
 
+# Version 6
+
+SIGNED_JOINS: Final = Feature(
+    since=6,
+    summary="A join request is signed with the new node's peer key. A node that supports this demands it of a repeated "
+    "join, in any region version.",
+    details="the last field of a join request",
+)
+EXCLUSIVE_RECOVERY: Final = Feature(
+    since=6,
+    summary="The recovery of an operator's access key can deactivate all others with the scope `all` or `daily`.",
+    details="the last field of RecoverAccessKey, and its response",
+    fix="`access-key recover --deactivate-others`",
+)
+BOUNDED_CA_REPLACEMENTS: Final = Feature(
+    since=6,
+    summary="An access key with the scope `daily` can't replace the CAs' keys if that would drop a cross-certificate.",
+    fix="the limit on a daily key's replacements of the CAs",
+)
+
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -278,6 +278,22 @@ def from_pem(text: str) -> bytes:
     return certificate.public_bytes(Encoding.DER)
 
 
+def sign_with_node_key(private_key: bytes, content: bytes) -> bytes:
+    """Signs `content`, which must begin with a label: the same key signs TLS handshakes."""
+    return _load_private(private_key).sign(content, ec.ECDSA(SHA256(), deterministic_signing=True))
+
+
+def is_signed_by_node_key(public_key: bytes, signature: bytes, content: bytes) -> bool:
+    loaded = load_der_public_key(public_key)
+    if not isinstance(loaded, ec.EllipticCurvePublicKey):
+        return False
+    try:
+        loaded.verify(signature, content, ec.ECDSA(SHA256()))
+    except InvalidSignature:
+        return False
+    return True
+
+
 def _load(certificate: bytes) -> x509.Certificate:
     try:
         return x509.load_der_x509_certificate(certificate)

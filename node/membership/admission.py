@@ -49,6 +49,7 @@ from keycluster.node.identity.pki import (
     AuthorityName,
     CertificateRefused,
     is_issued_by,
+    is_signed_by_node_key,
     issue_certificate,
 )
 from keycluster.node.membership.join_messages import (
@@ -196,6 +197,7 @@ def prepare_admission(
     _check_own_certificates(view, secrets)
     member = load_member(view, request.node)
     if member is not None and (standing is _TokenUse.REPEATED or _is_admitted_so(member, request)):
+        _check_private_key(member, request)
         is_certified = is_issued_by(member.certificates[0], secrets.peer_ca)
         again = member if is_certified else _new_member(request, view=view, keyring=keyring, entropy=entropy, now=now)
         return _prepare(None, _admission(again, request, view, secrets, entropy), question, secret, secrets)
@@ -205,6 +207,21 @@ def prepare_admission(
     admission = _admission(admitted, request, view, secrets, entropy)
     reads = FIRST if version < features.VERSION_ENTRIES.since else request.version
     return _prepare(AdmitMember(request.token_id, admitted, reads), admission, question, secret, secrets)
+
+
+def _check_private_key(member: MemberRecord, request: JoinRequest) -> None:
+    """Raises AccessDeniedException unless the member itself has sent this repeated join.
+
+    A repeated join writes nothing, so it leaves no custody record, and uses up no token. Without this check, anyone
+    with a used token and the member's public keys could have the domain keys wrapped to an `answer_key` of their own.
+    """
+    if not request.signature:
+        raise AccessDeniedException(
+            f"The node {request.node} is admitted already, and only release 0.6.0 or later can repeat a join: upgrade "
+            "it, or remove it and join under another name"
+        )
+    if not is_signed_by_node_key(member.identity_key, request.signature, request.signed_content):
+        raise AccessDeniedException(TOKEN_REFUSED)
 
 
 def _check_own_certificates(view: StateReader, secrets: NodeSecrets) -> None:

@@ -11,7 +11,7 @@ They are exchanged on the native port, before any login.
 
 The token's secret is never sent. A man in the middle has to present a different certificate, so neither proof verifies
 at the other end. An attacker who replays a request gets a response whose domain keys only the original joiner can
-unwrap.
+unwrap. They can't substitute another `answer_key` even with the token, because the joiner has signed it.
 
 Since region version 4, a *preview* may precede the join. It has the same form, with the bodies `PreviewRequest` and
 `Preview` and the sides 3 and 4, and doesn't use up the token.
@@ -42,12 +42,14 @@ NONCE_BYTES = 32
 PROOF_BYTES = 32
 WRAP_KEY_BYTES = 32
 ANSWER_KEY_BYTES_MAX = 1_216
+SIGNATURE_BYTES_MAX = 72  # ECDSA with P-256, in DER.
 
 PAYLOAD_BYTES_MAX = GREETING_BYTES_MAX - 16
 """The largest payload that fits in a pre-login frame, allowing for the frame's own overhead."""
 
 SESSION_LABEL = b"keycluster-join-1"
 PROOF_LABEL = b"keycluster/join/1"
+SIGNATURE_LABEL = b"keycluster/join-request/1"
 
 Text = Annotated[str, Meta(min_length=1, max_length=64)]
 AddressText = Annotated[str, Meta(min_length=1, max_length=300)]
@@ -92,6 +94,12 @@ class JoinRequest(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     answer_key: Annotated[bytes, Meta(max_length=ANSWER_KEY_BYTES_MAX), Since(2)] = b""
     """Ephemeral public key to which the response's domain keys are wrapped. The joiner never stores the pair, so a
     recorded join can't be decrypted later. If empty, the domain keys are wrapped to `wrap_public_key`."""
+    signature: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES_MAX), Since(6)] = b""
+    """The signature of `signed_content` by the private key of `peer_public_key`."""
+
+    @property
+    def signed_content(self) -> bytes:
+        return SIGNATURE_LABEL + encode(msgspec.structs.replace(self, signature=b""))
 
 
 class Admission(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -48,6 +48,7 @@ from keycluster.node.identity.pki import (
     new_private_key,
     public_key_of,
     public_key_of_private,
+    sign_with_node_key,
 )
 from keycluster.node.membership.bootstrap import NO_MEMBERSHIP
 from keycluster.node.membership.join_messages import (
@@ -222,7 +223,7 @@ def new_request(
     answer_key: bytes = b"",
 ) -> JoinRequest:
     """Builds this node's join request in the format of `version`. Version 1 has no `answer_key`."""
-    return JoinRequest(
+    request = JoinRequest(
         version=version,
         token_id=token.token_id,
         nonce=entropy.random_bytes(NONCE_BYTES),
@@ -239,6 +240,9 @@ def new_request(
         timing=lease_timing(config),
         answer_key=answer_key,
     )
+    if version < features.SIGNED_JOINS.since:
+        return request
+    return msgspec.structs.replace(request, signature=sign_with_node_key(keys.peer_key, request.signed_content))
 
 
 def new_pending_keys(entropy: Entropy) -> PendingKeys:

@@ -2,16 +2,19 @@
 
 The thief has the scope `daily`, or the scope `all` and one of the two officers that the quorum needs. They keep every
 credential that they get, and try all of them on a tenant's ciphertext after each step. Meanwhile honest operators
-prepare the objects that the calls name, with approvals that the thief can read.
+prepare the objects that the calls name, with approvals that the thief can read. The thief also repeats their approved
+requests, and a node's join with its used token.
 """
 
 import random
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 
 import pytest
 import trio
+from msgspec import structs
 
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.operation import Plane, Scope
@@ -23,6 +26,8 @@ from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.membership import admission, joining
+from keycluster.node.membership.join_messages import ask
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.system.environment import real_environment
@@ -59,7 +64,7 @@ class Theft:
     def __init__(self, node, scope, seed, folder):
         self.node, self.random, self.folder = node, random.Random(seed), folder
         self.call, node.call = node.call, self._honest_call
-        self.overheard = []
+        self.overheard, self.used_requests = [], []
         self.scene = scene = Scene(node)
         scene.operate("SetRecoveryKey")
         scene.operate("RegisterIssuer", Url=TRUSTED_URL, Audiences=[AUDIENCE], Keys=key_set(TokenIssuer("ES256")))
@@ -102,7 +107,35 @@ class Theft:
         named = {"ApprovalRequestId": first.answer.error.approval_request_id}
         request = self.call(caller, "GetApprovalRequest", **named).response["Request"]
         self.call(caller, "SubmitApprovals", **named, Signatures=sign(request))
-        return self.call(caller, name, **fields)
+        last = self.call(caller, name, **fields)
+        if not last.code:
+            self.used_requests.append((name, fields))
+        return last
+
+    def replay_requests(self):
+        while self.used_requests:
+            name, fields = self.used_requests.pop()
+            if not self.call(self.operator, name, **fields).code:
+                raise Stolen(f"the approval of {name} worked twice")
+
+    def replay_join(self):
+        """Lets a node join, and then sends its request again, with the thief's own key for the response."""
+        config, environment = self.node.region._config("honest", "b", MemberRole.LEARNER), real_environment()
+        used, fresh = (self.scene.operate("IssueJoinToken", Az="b", Role="learner")["Token"] for _ in range(2))
+        keys = joining.new_pending_keys(environment.entropy)
+
+        async def send(token, **changes):
+            request = joining.new_request(config, token, keys, entropy=environment.entropy)
+            async with joining._connection(token.addresses[0], environment) as (stream, server):
+                question = ask(structs.replace(request, **changes), secret=token.secret, server_certificate=server)
+                with suppress(joining.JoinFailed):
+                    return await joining._exchange(stream, question)
+            return None
+
+        assert self.node.run(partial(send, parse_join_token(used)))
+        for token in map(parse_join_token, (used, fresh)):
+            if self.node.run(partial(send, token, answer_key=THIEFS.key_pair.public)):
+                raise Stolen("a repeated join gave the thief the domain keys")
 
     def _requests(self, name):
         """Returns the requests that aim at the tenant's key, or else an ordinary one."""
@@ -137,6 +170,7 @@ class Theft:
             claims = FORGER.claims(self.node.server.context.consensus.cluster_time(), iss=TRUSTED_URL)
             fields = {"RoleArn": self.role, "RoleSessionName": "thief", "WebIdentityToken": FORGER.token(claims)}
             self._keep(self.call(anonymous_caller(SOURCE), "sts:AssumeRoleWithWebIdentity", **fields))
+        self.replay_requests()
         self._check_key()
         if name in ("SetRecoveryKey", "RotateDomainKey", "StopArchive"):
             self.check_backup()
@@ -182,6 +216,7 @@ def steal(tmp_path):
     def run(scope, seed, names):
         with audited_node(tmp_path) as node:
             theft = Theft(node, scope, seed, tmp_path)
+            theft.replay_join()
             for name in theft.random.sample(names, len(names)):
                 theft.step(name)
             theft.check_backup()
@@ -217,6 +252,13 @@ def test_the_thief_succeeds_without_a_custody_mark(steal, monkeypatch, scope, na
     monkeypatch.setitem(COMMANDS, command.body, replace(command, operation=unmarked, custody=False))
     with pytest.raises(Stolen, match=loss):
         steal(scope, 0, OF_OPERATORS)
+
+
+@pytest.mark.slow
+def test_the_thief_succeeds_if_a_repeated_join_proves_no_private_key(steal, monkeypatch):
+    monkeypatch.setattr(admission, "_check_private_key", lambda *_: None)
+    with pytest.raises(Stolen, match="repeated join"):
+        steal("all", 0, [])
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.frames import Join, JoinAnswer, decode_server_greeting, encode_greeting
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.identity.pki import CertificateRefused, public_key_of, public_key_of_private
+from keycluster.node.identity.pki import CertificateRefused, public_key_of, public_key_of_private, sign_with_node_key
 from keycluster.node.membership.admission import TOKEN_REFUSED, Admitter, prepare_admission
 from keycluster.node.membership.join_messages import Admission, ask, read_answer
 from keycluster.node.membership.join_token import JoinToken
@@ -299,6 +299,25 @@ def test_replayed_question_admits_nobody_else(region: RegionOnDisk, tmp_path: Pa
     info = wrap_info("us-east-1", 1, NodeId("n2"))
     with pytest.raises(Exception, match="does not open"):
         region.environment.entropy.unwrap(admission.wraps[0][1], key_pair=thief, info=info)
+
+
+@pytest.mark.parametrize("is_token_fresh", [False, True])
+@pytest.mark.parametrize("signature", ["copied", "absent", "own"])
+@pytest.mark.parametrize("field", ["answer_key", "native_public_key"])
+def test_a_repeated_join_needs_the_members_private_key(region, tmp_path, is_token_fresh, signature, field) -> None:
+    member = Asker(region, joiner(tmp_path), region.issue_token())
+    member.admit()
+    thief = Asker(region, joiner(tmp_path), region.issue_token() if is_token_fresh else member.token)
+    own = thief.keys.wrap_public if field == "answer_key" else thief.request.native_public_key
+    request = msgspec.structs.replace(member.request, token_id=thief.token.token_id, **{field: own})
+    signatures = {
+        "copied": request.signature,
+        "absent": b"",
+        "own": sign_with_node_key(thief.keys.peer_key, request.signed_content),
+    }
+    request = msgspec.structs.replace(request, signature=signatures[signature])
+    with pytest.raises(AccessDeniedException):
+        thief.admit(ask(request, secret=thief.token.secret, server_certificate=thief.server))
 
 
 async def test_lost_answer_is_asked_for_again(region: RegionOnDisk, tmp_path: Path) -> None:
