@@ -28,6 +28,8 @@ class Impact:
     risks: tuple[str, ...] = ()
     state: object = None
     """The stored values that the description rests on. If they change, it is out of date."""
+    is_lockout: bool = False
+    """Whether the step locks the operators out. The command line then prints the risks before a real run too."""
 
     @property
     def warnings(self) -> tuple[str, ...]:

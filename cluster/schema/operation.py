@@ -92,7 +92,8 @@ class Operation:
     """The scopes other than `all` that allow it. `apply` checks a write's, so those change only with a version."""
     custody: bool = False
     """Whether it affects custody: it can lead to getting, using or destroying another account's keys, or to weakening
-    backups (docs/internals/decisions/custody.md). `apply` reads this, so it changes only with a version."""
+    the archive or the recovery key (docs/internals/decisions/custody.md). `apply` reads this, so it changes only
+    with a version."""
 
     @property
     def is_aws(self) -> bool:

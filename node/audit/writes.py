@@ -58,6 +58,8 @@ def shown_of_command(command: Command, response: bytes) -> dict[str, Any]:
         return _public(operation, msgspec.msgpack.decode(response) or {}) | shown
     if isinstance(command.body, RecoverAccessKey | RecoverQuorum):
         shown["NodeId"] = command.caller.source
+    if isinstance(command.body, RecoverAccessKey) and command.body.deactivates_others:
+        shown |= msgspec.msgpack.decode(response)
     return shown
 
 

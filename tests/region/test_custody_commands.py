@@ -69,7 +69,10 @@ def test_commands_wait_for_approval_and_stay_visible(tmp_path, request):
     assert re.search(r"recovery key (\w+)", description)[1] in (tmp_path / "shares/share-1.txt").read_text()
 
     last = json.loads(machines.endpoints.read_text())["access_key_id"]
-    assert "The last active" in machines.run("access-key", "deactivate", last, *daily, status=1)
+    refusal = machines.run("access-key", "deactivate", last, *daily, status=1)
+    assert re.search("(?s)^warning: This is the last access key.*The last active", refusal)
+    hasty = machines.run("region", "quorum", "set", *officer_options(tmp_path), "--valid-for", "30", status=1)
+    assert hasty.startswith("warning: --valid-for is in seconds")
     machines.run("access-key", "deactivate", last)
     machines.stop("n")
     machines.endpoints = tmp_path / "new.json"

@@ -63,6 +63,12 @@ def test_everyday_commands(site: Site) -> None:
         site.fetch_endpoints(site["a"], "/etc/keycluster")
         step(desk, LOST=site.access_key_id("lost.json"))
     assert site.is_refused("lost.json")
+
+    desk.run("mv region.json stolen.json")
+    with section("runbook", "End a theft on a node") as step:
+        step(site["a"])
+        site.fetch_endpoints(site["a"], "/etc/keycluster")
+    assert site.is_refused("stolen.json")
     site.check_application()
 
 

@@ -1,6 +1,8 @@
 """The commands and operations for the access keys of operators and of accounts' roots."""
 
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
+
+from msgspec import Struct
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
@@ -14,8 +16,14 @@ from keycluster.cluster.schema.declaration import (
     size_only,
     write,
 )
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.operation import Scope, operator_operation
+from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.versions import Since
+
+DEACTIVATED_NAMED_MAX: Final = 1_000
+"""Bounds the audit record of a recovery, because a thief can create any number of access keys."""
 
 
 class NewAccessKey(Part, frozen=True):
@@ -43,6 +51,15 @@ class RecoverAccessKey(Body, frozen=True, tag=171):
     since: ClassVar[int] = features.RESTORES.since
 
     access_key: NewAccessKey
+    deactivates_others: Annotated[bool, Since(features.EXCLUSIVE_RECOVERY.since)] = False
+    """Whether it also deactivates every access key that could deactivate another: the scopes `all` and `daily`."""
+
+
+class DeactivatedAccessKeys(Struct, frozen=True, rename="pascal"):
+    """The response to a RecoverAccessKey that deactivates others. Its audit record shows it, for a restore's replay."""
+
+    deactivated_count: int
+    deactivated_access_key_ids: tuple[str, ...]  # The oldest `DEACTIVATED_NAMED_MAX`.
 
 
 class CreateScopedAccessKey(Body, frozen=True, tag=164):
@@ -56,6 +73,16 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
     @property
     def values_since(self) -> int:
         return features.CUSTODY.since if self.scope == Scope.DAILY else self.since
+
+
+def load_operator_keys(state: StateReader) -> list[AccessKeyRecord]:
+    """Returns the operators' access keys of all scopes, oldest first. It reads every access key, so use it rarely."""
+    found: list[AccessKeyRecord] = []
+    after = None
+    while rows := state.scan(Table.ACCESS_KEYS, after=after, limit=SCAN_ROWS):
+        found += [key for _, row in rows if (key := decode_record(row, AccessKeyRecord)).operator or key.scope]
+        after = rows[-1][0]
+    return sorted(found, key=lambda key: key.created)
 
 
 def access_key_details(new: NewAccessKey) -> dict[str, Any]:
@@ -132,6 +159,6 @@ DECLARATIONS: Final = (
         custody=True,
         event="RecoverAccessKey",
         details=lambda body: access_key_details(body.access_key),
-        restore=AfterRestore(Effect.GRANTS, has_steps=False),
+        restore=AfterRestore(Effect.BOTH, has_steps=True),
     ),
 )

@@ -56,6 +56,11 @@ def _access_key(body: CreateAccessKey | RecoverAccessKey, _: StateReader) -> str
     return f"create {kind} the root of account {body.access_key.account}"
 
 
+def _recovered_access_key(body: RecoverAccessKey, state: StateReader) -> str:
+    others = "deactivate all access keys with the scope all or daily, and " if body.deactivates_others else ""
+    return others + _access_key(body, state)
+
+
 def _recovery_key(body: SetRecoveryKey, _: StateReader) -> str:
     new = recovery_key_id(body.public_key)
     old = f" instead of {recovery_key_id(body.replaces)}" if body.replaces else ""
@@ -130,7 +135,7 @@ def _take_back(body: TakeBackKey, _: StateReader) -> str:
 
 _TABLE: Final[dict[type[Body], Callable[[Any, StateReader], str]]] = {
     CreateAccessKey: _access_key,
-    RecoverAccessKey: _access_key,
+    RecoverAccessKey: _recovered_access_key,
     CreateScopedAccessKey: lambda body, _: (
         f"create an operator's access key with the scope {body.scope} in account {body.access_key.account}"
     ),

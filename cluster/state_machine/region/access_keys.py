@@ -10,11 +10,14 @@ from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_ke
 from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
 from keycluster.cluster.schema.region.access_keys import (
+    DEACTIVATED_NAMED_MAX,
     CreateAccessKey,
     CreateScopedAccessKey,
     DeactivateAccessKey,
+    DeactivatedAccessKeys,
     NewAccessKey,
     RecoverAccessKey,
+    load_operator_keys,
 )
 from keycluster.cluster.schema.region.custody import load_quorum
 from keycluster.cluster.state_machine.iam import session_rows
@@ -52,8 +55,21 @@ def create_scoped_access_key(transition: Transition, body: CreateScopedAccessKey
     return scoped
 
 
-def recover_access_key(transition: Transition, body: RecoverAccessKey) -> None:
+def recover_access_key(transition: Transition, body: RecoverAccessKey) -> DeactivatedAccessKeys | None:
+    if not body.deactivates_others:
+        create_access_key(transition, body)
+        return None
+    # Both happen in one write, and `apply` itself finds the others. Between two writes, a thief could deactivate the
+    # new key. After the proposer had listed the others, they could create a further one.
+    others = [
+        key for key in load_operator_keys(transition.state) if key.active and (key.operator or key.scope == Scope.DAILY)
+    ]
     create_access_key(transition, body)
+    for access_key in others:
+        transition.concerned.add(access_key.account)
+        _deactivate(transition, access_key)
+    store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, operators=1))
+    return DeactivatedAccessKeys(len(others), tuple(key.access_key_id for key in others[:DEACTIVATED_NAMED_MAX]))
 
 
 def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> admin.DeactivateAccessKeyResponse:
@@ -76,11 +92,16 @@ def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> 
         if access_key.operator:
             _check_no_lockout(transition, access_key)
             _count_operators(transition, -1)
-            revoke_join_tokens_of(transition, body.access_key_id)
-        inactive = replace(access_key, active=False, version=access_key.version + 1)
-        store(transition.state, Table.ACCESS_KEYS, access_key_row(body.access_key_id), inactive)
-        session_rows.revoke_source(transition, body.access_key_id)
+        _deactivate(transition, access_key)
     return admin.DeactivateAccessKeyResponse()
+
+
+def _deactivate(transition: Transition, access_key: AccessKeyRecord) -> None:
+    if access_key.operator:
+        revoke_join_tokens_of(transition, access_key.access_key_id)
+    inactive = replace(access_key, active=False, version=access_key.version + 1)
+    store(transition.state, Table.ACCESS_KEYS, access_key_row(access_key.access_key_id), inactive)
+    session_rows.revoke_source(transition, access_key.access_key_id)
 
 
 def _check_no_lockout(transition: Transition, full_key: AccessKeyRecord) -> None:

@@ -37,7 +37,16 @@ from keycluster.cluster.schema.region.members import (
     load_members,
     member_row,
 )
-from keycluster.cluster.schema.region.rotation import Renewal, WrapRecord, change_rotation, load_generations, wrap_row
+from keycluster.cluster.schema.region.rotation import (
+    FORMER_AUTHORITIES_MAX,
+    Renewal,
+    WrapRecord,
+    change_rotation,
+    load_authority,
+    load_generations,
+    load_rotation,
+    wrap_row,
+)
 from keycluster.cluster.state_machine.audit.spools import note_removal
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.state_machine.region.archive import discard_chain, leave_timeline
@@ -136,6 +145,7 @@ def begin_remove_member(transition: Transition, body: BeginRemoveMember) -> admi
     """Starts a member's removal. A node may also be reported as stolen after it has been removed."""
     member = load_member(transition.state, body.node)
     if member is not None and body.stolen:
+        check_may_replace_authorities(transition)
         member = replace(member, is_stolen=True)
         _put_member(transition.state, member)
         delete_rows(transition.state, Table.JOIN_TOKENS)  # The stolen node can unseal their secrets.
@@ -272,6 +282,26 @@ def _remove(state: StateWriter, member: MemberRecord) -> None:
         wrap = wrap_row(generation.number, member.node)
         if state.get(Table.WRAPS, wrap) is not None:
             state.delete(Table.WRAPS, wrap)
+
+
+def check_may_replace_authorities(transition: Transition) -> None:
+    """Denies an access key with the scope `daily` a replacement of the CAs' keys that would drop a cross-certificate.
+
+    Otherwise its thief repeats the replacement until no client trusts the region, and so no operator can stop them.
+    """
+    caller, state = transition.access_key, transition.state
+    if transition.version < features.BOUNDED_CA_REPLACEMENTS.since or caller is None or not caller.scope:
+        return
+    authority = load_authority(state, "client")
+    done = 0 if authority is None else len(authority.former)
+    # Each stolen member causes a replacement when its removal ends, which may be after many further requests.
+    removals = sum(one.is_stolen and one.state is not MemberState.REMOVED for one in load_members(state))
+    if done + removals + (load_rotation(state).renewal_due is Renewal.REPLACE) >= FORMER_AUTHORITIES_MAX:
+        raise AccessDeniedException(
+            f"The region keeps {FORMER_AUTHORITIES_MAX} cross-certificates, so another replacement of the CAs' keys "
+            "would cut off clients with the oldest CA file. That needs an access key with the scope all. A node can "
+            "be removed now, and reported as stolen later"
+        )
 
 
 def _shut_out(state: StateWriter, member: MemberRecord) -> None:

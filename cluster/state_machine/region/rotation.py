@@ -40,7 +40,7 @@ from keycluster.cluster.schema.region.rotation import (
     voters_without_key,
     wrap_row,
 )
-from keycluster.cluster.state_machine.region.members import CERTIFICATE_BYTES_MAX
+from keycluster.cluster.state_machine.region.members import CERTIFICATE_BYTES_MAX, check_may_replace_authorities
 from keycluster.cluster.state_machine.sealed_rows import BEGINNING, next_step
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.wire import admin
@@ -55,6 +55,8 @@ def rotate_domain_key(transition: Transition, body: RotateDomainKey) -> admin.Ro
 
 
 def renew_authorities(transition: Transition, body: RenewAuthorities) -> admin.RenewAuthoritiesResponse:
+    if body.new_keys:
+        check_may_replace_authorities(transition)
     asked = Renewal.REPLACE if body.new_keys else Renewal.EXTEND
     change_rotation(transition.state, renewal_due=max(asked, load_rotation(transition.state).renewal_due))
     return admin.RenewAuthoritiesResponse()

@@ -41,6 +41,8 @@ def _run(name: str, run: _Run, options: argparse.Namespace, output: Output) -> i
     if not output.json and not getattr(options, "preview", False):
         with suppress(CommandFailed):  # The command reports it, if it is affected too.
             impact = _impact(name, options)
+    if impact is not None and impact.is_lockout:
+        print("warning:", *impact.risks, file=sys.stderr, flush=True)
     status = run(options, output)
     if impact is not None:
         if sys.stdout is not None:

@@ -165,16 +165,25 @@ async def _end_access_key(client: KeyClient, options: _Options, *, is_deleted: b
 
 
 async def _deactivate_as_operator(client: KeyClient, options: _Options) -> Impact:
-    key = next((each for each in await all_access_keys(client) if each.access_key_id == options.access_key_id), None)
+    listed = await all_access_keys(client)
+    key = next((each for each in listed if each.access_key_id == options.access_key_id), None)
     if key is None:
         raise CommandFailed(f"the region has no access key {options.access_key_id}")
+    is_last = [each for each in listed if each.active and each.operator and each.scope in (None, "all")] == [key]
+    risk = (
+        "This is the last access key with the scope all. Without it, only `keycluster access-key recover` on a node "
+        "can create another."
+        if is_last
+        else "This is an operator's access key."
+    )
     return Impact(
         target=f"access key {key.access_key_id} of {key.principal or key.account}",
         effect="No node accepts the access key or its sessions any more. A user's access key is deleted.",
         last_use=last_use.unknown(f"only account {key.account} can look it up, in its audit trail"),
         used="access key",
         undo=f"{PERMANENT} Its holder needs a new access key.",
-        risks=("This is an operator's access key.",) if key.operator else (),
+        risks=(risk,) if key.operator else (),
+        is_lockout=is_last,
     )
 
 

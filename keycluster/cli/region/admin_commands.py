@@ -97,6 +97,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="DIGITS",
         help="the account whose root user owns the key (default: the oldest operator's account)",
     )
+    recover.add_argument(
+        "--deactivate-others",
+        action="store_true",
+        help="after a theft: in the same write, permanently deactivate every other access key with the scope all or "
+        "daily, so that the thief can't deactivate the new one",
+    )
     recover.add_argument("--json", action="store_true", help="print JSON")
     recover.set_defaults(run=_recover_access_key)
     quota = region_command(noun(commands, "account"), "quota", "show or set an account's quotas", _quota)

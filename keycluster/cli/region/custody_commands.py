@@ -13,7 +13,8 @@ from keycluster.cli.common.quorum_options import add_officer_commands, add_quoru
 
 CUSTODY: Final = (
     "Lists the writes of the last 30 days that could lead to getting, using or destroying another account's keys, or "
-    "to weakening backups. A change stays in the list after it is undone. See docs/operate/custody.md."
+    "to weakening the archive or the recovery key. A change stays in the list after it is undone. "
+    "See docs/operate/custody.md."
 )
 SET: Final = (
     "Turns the quorum on, or replaces its officers. Both the present quorum and the new one must approve. It then "

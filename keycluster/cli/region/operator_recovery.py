@@ -21,9 +21,9 @@ from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cluster import features
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import CommandBody
-from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
-from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
-from keycluster.cluster.schema.region.access_keys import RecoverAccessKey
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.access_keys import RecoverAccessKey, load_operator_keys
 from keycluster.cluster.schema.region.custody import RecoverQuorum, load_quorum, officer_labels
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
@@ -51,7 +51,8 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
     path: Path = options.save
     if os.path.lexists(path) or os.path.lexists(_ca_file(path)):
         raise CommandFailed(f"{path} exists, or the CA certificate next to it does", hint="choose another name")
-    with _stopped_node(options, output, features.RESTORES) as (node, entropy):
+    needs = features.EXCLUSIVE_RECOVERY if options.deactivate_others else features.RESTORES
+    with _stopped_node(options, output, needs) as (node, entropy):
         account = AccountId(options.account or _first_operators_account(node.member.consensus.view))
         access_key, keyring = generate_access_key(entropy), node.member.stores.keyring
         try:
@@ -64,7 +65,8 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
             if load_access_key(view, access_key.access_key_id) is not None:
                 return None
             return RecoverAccessKey(
-                seal_access_key(access_key, account=account, operator=True, keyring=keyring, entropy=entropy)
+                seal_access_key(access_key, account=account, operator=True, keyring=keyring, entropy=entropy),
+                options.deactivate_others,
             )
 
         is_made = trio.run(_run, node, next_command)
@@ -77,7 +79,9 @@ def recover_access_key(options: argparse.Namespace, output: Output) -> None:
         {"AccessKeyId": access_key.access_key_id, "Account": account, "Endpoints": str(path)},
         lines=[
             f"operator's access key {access_key.access_key_id} of account {account}: {path}",
-            "start the node again, and deactivate the lost key: keycluster access-key deactivate ID",
+            "every other access key with the scope all or daily is deactivated: start the node again"
+            if options.deactivate_others
+            else "start the node again, and deactivate the lost key: keycluster access-key deactivate ID",
         ],
     )
 
@@ -110,7 +114,10 @@ def _stopped_node(
     node, close = open_node(config, environment=environment, hardening=hardening)
     try:
         if region_version(node.member.consensus.view) < needs.since:
-            raise CommandFailed("the region can't do this before all of its nodes run this release")
+            raise CommandFailed(
+                "the region can't do this before all of its nodes run this release",
+                hint=f"it needs region version {needs.since}, which the setting hold_version may delay",
+            )
         yield node, environment.entropy
     except BaseExceptionGroup as group:
         raise failure_of(node, group) from None
@@ -135,12 +142,7 @@ async def _run(node: Node, next_command: Callable[[StateReader], CommandBody | N
 
 
 def _first_operators_account(view: StateReader) -> AccountId:
-    operators: list[AccessKeyRecord] = []
-    after = None
-    while rows := view.scan(Table.ACCESS_KEYS, after=after, limit=SCAN_ROWS):
-        operators += [key for _, row in rows if (key := decode_record(row, AccessKeyRecord)).operator]
-        after = rows[-1][0]
-    return min(operators, key=lambda key: key.created).account
+    return next(key.account for key in load_operator_keys(view) if key.operator)
 
 
 def _save(path: Path, node: Node, account: AccountId, access_key: AccessKeySecret) -> None:

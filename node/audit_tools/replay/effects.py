@@ -426,6 +426,15 @@ def _replace_authorities_if(parameter: str) -> Steps:
     return steps
 
 
+def _recover_access_key(record: WriteRecord) -> Iterable[Step]:
+    if not (count := record.response.get("deactivatedCount")):
+        return []
+    named = _texts(record.response, "deactivatedAccessKeyIds")
+    if len(named) != count:
+        raise Incomplete("deactivatedAccessKeyIds")
+    return [Step(Revocation.DEACTIVATE_ACCESS_KEY, access_key_id) for access_key_id in named]
+
+
 def _update_link(record: WriteRecord) -> Iterable[Step]:
     asked = record.parameters
     return [
@@ -532,6 +541,7 @@ _STEPS: Final[dict[str, Steps]] = {
     "iam:TagOpenIDConnectProvider": _tag_provider,
     "iam:UntagOpenIDConnectProvider": _untag_provider,
     "DeactivateAccessKey": _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId"),
+    "RecoverAccessKey": _recover_access_key,
     "RegisterIssuer": _register_issuer,
     "DeregisterIssuer": _named_by(Revocation.DEREGISTER_ISSUER, "url"),
     "AddAccountToOrganisation": _add_to_organisation,

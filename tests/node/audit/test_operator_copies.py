@@ -1,6 +1,7 @@
 """An operator's write is also recorded for the accounts that it concerns and, if it affects custody, for the region."""
 
 import json
+from contextlib import nullcontext
 
 import pytest
 
@@ -8,11 +9,14 @@ from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT, REGION_TRAIL
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import AUDITED_WRITES, CUSTODY_EVENTS, OPERATIONS
 from keycluster.cluster.schema.region.access_keys import RecoverAccessKey
+from keycluster.cluster.schema.replay.revocations import Revocation
+from keycluster.cluster.state_machine.region import access_keys
 from keycluster.node.audit_tools.reading.events import decode_event
 from keycluster.node.audit_tools.reading.files import DATED
-from keycluster.node.audit_tools.replay.writes import _is_write
+from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Step
+from keycluster.node.audit_tools.replay.writes import _is_write, _record
 from tests.support.identity_machine import IdentityMachine
-from tests.support.key_machine import new_access_key
+from tests.support.key_machine import OPERATOR_KEY, new_access_key
 from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, audited_node
 from tests.support.node.audit.calls import CALLS, Scene
 
@@ -107,3 +111,15 @@ def test_a_key_that_was_recovered_on_a_node_is_in_its_accounts_trail(node):
     assert records[GUEST]["responseElements"] == {"accessKeyId": new.access_key_id, "account": GUEST}
     assert records[GUEST]["userIdentity"]["accountId"] == REGION_ACCOUNT
     assert [account for account, one in decoded(records).items() if _is_write(one, DATED)] == [REGION_TRAIL]
+
+
+@pytest.mark.parametrize("named_max", [0, 1_000])
+def test_a_restore_repeats_the_deactivations_of_a_recovery(node, monkeypatch, named_max):
+    monkeypatch.setattr(access_keys, "DEACTIVATED_NAMED_MAX", named_max)
+    machine, new = IdentityMachine(), new_access_key("AKIARECOVERED0000000", GUEST, operator=True)
+    event = machine.apply(RecoverAccessKey(new, deactivates_others=True), caller=machine.region_speaks).receipt.event
+    node.trail.note_change(event, load_change(machine.state, event))
+    records = node.take()
+    record = _record(decoded(records)[REGION_TRAIL], json.dumps(records[REGION_TRAIL]).encode(), is_signed=True)
+    with nullcontext() if named_max else pytest.raises(Incomplete):
+        assert RULES["RecoverAccessKey"].steps(record) == [Step(Revocation.DEACTIVATE_ACCESS_KEY, OPERATOR_KEY)]

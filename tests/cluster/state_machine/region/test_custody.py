@@ -7,10 +7,11 @@ from keycluster.cluster.crypto.approvals import request_id
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import check_version
+from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink, UpdateRegionLink
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
-from keycluster.cluster.schema.records import Table, load
+from keycluster.cluster.schema.records import Table, load, store
 from keycluster.cluster.schema.region.access_keys import (
     CreateAccessKey,
     CreateScopedAccessKey,
@@ -36,9 +37,21 @@ from keycluster.cluster.schema.region.members import (
     RecoverRegion,
     RevokeJoinToken,
     load_join_token,
+    load_member,
+    member_row,
 )
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.schema.region.restore import ConfirmRestore
+from keycluster.cluster.schema.region.rotation import (
+    FORMER_AUTHORITIES_MAX,
+    ActivateAuthorities,
+    NewAuthority,
+    Renewal,
+    RenewAuthorities,
+    change_rotation,
+    load_authority,
+    load_rotation,
+)
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation, Revocation
 from keycluster.cluster.wire.approvals import DESCRIPTION_CHARACTERS_MAX, Approver, Quorum
 from keycluster.cluster.wire.errors import UnsupportedOperationException
@@ -260,3 +273,45 @@ def test_a_recovered_key_outlasts_the_thief_of_a_daily_key(machine):
     machine.ok(RecoverAccessKey(new_access_key(NEW_KEY, ACCOUNT, operator=True)), caller=machine.region_speaks)
     assert machine.code(DeactivateAccessKey(NEW_KEY), caller=DAILY) == DENIED
     machine.ok(DeactivateAccessKey(DAILY.access_key_id), caller=caller_of(access_key_id=NEW_KEY))
+
+
+def test_a_recovery_can_end_all_keys_that_could_deactivate_it(machine):
+    recover = RecoverAccessKey(new_access_key(NEW_KEY, ACCOUNT, operator=True), deactivates_others=True)
+    assert machine.code(recover, caller=machine.region_speaks) == "KMSInternalException"
+    upgrade(machine, [6])
+    machine.ok(CreateScopedAccessKey(new_access_key(job := "AKIABACKUP0000000000", ACCOUNT), "backup"))
+    token, ended = issue(machine, "az"), {OPERATOR_KEY, SECOND.access_key_id, DAILY.access_key_id}
+    assert set(machine.ok(recover, caller=machine.region_speaks)["DeactivatedAccessKeyIds"]) == ended
+    assert machine.code(recover, caller=machine.region_speaks) == "AlreadyExistsException"  # A resent command.
+    kept = {NEW_KEY, OTHER_KEY, job}
+    assert {one for one in ended | kept if load_access_key(machine.state, one).active} == kept
+    assert load_join_token(machine.state, token) is None
+    assert machine.region.operators == 1
+
+
+def replace_authority_if_due(machine):
+    if load_rotation(machine.state).renewal_due is not Renewal.REPLACE:
+        return False
+    change_rotation(machine.state, generation_due=False)
+    old = load_authority(machine.state, "client")
+    new = NewAuthority("client", old.certificate, b"certificate", SEALED, b"link")
+    machine.ok(ActivateAuthorities((new,)), caller=machine.region_speaks)
+    return True
+
+
+@pytest.mark.parametrize("pending_removals", [0, 3])
+@pytest.mark.parametrize("command", [RenewAuthorities(new_keys=True), BeginRemoveMember("gone", stolen=True)])
+def test_a_daily_key_cannot_outrun_the_cross_certificates(machine, command, pending_removals):
+    upgrade(machine, [6])
+    admit(machine, new_member("gone", "az", MemberRole.LEARNER))
+    for name in (f"slow-{number}" for number in range(pending_removals)):
+        learner = replace(load_member(machine.state, "gone"), node=name, role=MemberRole.LEARNER)
+        store(machine.state, Table.MEMBERS, member_row(name), learner)
+        machine.ok(BeginRemoveMember(name, stolen=True), caller=DAILY)
+    for _ in range(FORMER_AUTHORITIES_MAX - pending_removals):
+        machine.ok(command, caller=DAILY)
+        assert replace_authority_if_due(machine)
+    assert machine.code(command, caller=DAILY) == DENIED
+    machine.ok(RenewAuthorities(new_keys=False), caller=DAILY)
+    assert not replace_authority_if_due(machine)
+    machine.ok(command)
