@@ -201,3 +201,15 @@ def test_a_bucket_that_the_regions_own_key_encrypts_is_refused(machine: SetupMac
         assert "own key" in machine.run("backup", "create", "--to", "s3://kms", status=1)
         assert "last verified backup: none" in machine.run("recovery-key", "status")
         assert "own key" in other.run(*other.join, "--archive", "s3://kms", given=machine.token(), status=1)
+
+
+def test_a_recovery_key_is_replaced_only_once_its_shares_are_written_down(machine: SetupMachine) -> None:
+    machine.run(*machine.create)
+    words = ("recovery-key", "create", "--replace", "--endpoints", str(machine.endpoints))
+    with machine.serving():
+        status, abandoned = on_terminal(machine, words, ("written down: ", "\x04"), ("open nothing", ""))
+        assert status == 1
+        machine.check_region()
+        answers = ("written down: ", "check\n"), ("word 1: ", second_share(abandoned)), ("WRONG", "check\n")
+        answers += ("word 1: ", second_share), ("a correct copy of share 2", "yes\n"), ("from now on", "")
+        assert on_terminal(machine, words, *answers)[0] == 0

@@ -406,7 +406,8 @@ def _pascal_case(fields: Mapping[str, object] | None) -> dict[str, object] | Non
 
 def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
     _protect_secrets()
-    from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
+    from keycluster.cli.common.questions import Dialogue
+    from keycluster.cli.common.recovery_shares import can_hand_out, confirm_shares, new_recovery_key
     from keycluster.cli.common.secret_delivery import uninterrupted
     from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
     from keycluster.node.system.environment import RealEntropy
@@ -417,14 +418,23 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
             hint="run it at a terminal, or give --shares-to DIR",
         )
     region = read_region(endpoints_file(options), options.region).region
-    if options.approvals is not None and not options.replace:  # The region would say so only after the approval.
+    dialogue = Dialogue(output)
+    asks = dialogue.can_ask and options.shares_to is None
+    # The region would say so only after the approval, or after the shares are written down.
+    if (asks or options.approvals is not None) and not options.replace:
         backups = with_client(options, lambda client: client.node_status()).backups
         if backups is not None and backups.recovery_key:
             raise CommandFailed("the region has a recovery key already", hint="--replace replaces it")
-    made = new_recovery_key(options, region, RealEntropy())
+    made = new_recovery_key(
+        options, region, RealEntropy(), after_printing=lambda shares: confirm_shares(dialogue, shares)
+    )
     key = made.key
+    # Shares first: a region must never have a recovery key that nobody can reconstruct.
+    if asks:  # Ctrl-C at the question must keep the old key, so it isn't postponed.
+        made.hand_out()
     with uninterrupted():  # Ctrl-C between the two steps would silently leave useless shares.
-        made.hand_out()  # Shares first: a region must never have a recovery key that nobody can reconstruct.
+        if not asks:
+            made.hand_out()
         _set_recovery_key(key, options)
     name = recovery_key_id(key.public_key)
     output.result(

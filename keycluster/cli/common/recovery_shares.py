@@ -17,6 +17,7 @@ from keycluster.cli.common.text_files import ascii_content, input_lines, read_by
 
 if TYPE_CHECKING:
     from keycluster.cli.common.custodians import Custodian
+    from keycluster.cli.common.questions import Dialogue
     from keycluster.cli.common.share_input import ShareCollector
     from keycluster.cluster.environment import Entropy
     from keycluster.node.identity.recovery_key import NewRecoveryKey, OpenRecoveryKey
@@ -192,7 +193,29 @@ def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[t
         yield f"share {number}", text
 
 
-def check_copy(shares: Sequence[str]) -> str:
+def confirm_shares(dialogue: "Dialogue", shares: Sequence[str]) -> None:
+    """On a terminal, waits until the printed shares are written down, and offers to test the copies.
+
+    The shares stay on the screen until then, so that a wrong copy can be corrected.
+    """
+    if not dialogue.can_ask:
+        return
+    question = "To test a copy, type check. Type yes once all shares are written down"
+    try:
+        while dialogue.ask(question, option="", check=_check_yes) == "check":
+            dialogue.tell(_check_copy(shares))
+    except (KeyboardInterrupt, CommandFailed):
+        dialogue.tell("stopped before the recovery key was set, so these shares open nothing")
+        raise
+    print(CLEARED, end="", file=sys.stderr, flush=True)
+
+
+def _check_yes(answer: str) -> None:
+    if answer not in ("yes", "check"):
+        raise ValueError("without the shares, no backup can be restored. Ctrl-C stops here, and discards them")
+
+
+def _check_copy(shares: Sequence[str]) -> str:
     """Reads a share from the terminal as a restore would, and returns a line that says whether it is one of these."""
     from keycluster.cli.common.share_input import ShareSplitter
     from keycluster.node.identity.recovery_shares import ShareRefused, spelled_out

@@ -15,8 +15,7 @@ No step keeps a journal: each reads from the disk whether it is done. The except
 import argparse
 import fcntl
 import os
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -35,10 +34,9 @@ from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.recovery_shares import (
-    CLEARED,
     ask_for_recovery_key,
     can_hand_out,
-    check_copy,
+    confirm_shares,
     new_recovery_key,
 )
 from keycluster.cli.common.seal_options import PIPE_NAME
@@ -387,17 +385,12 @@ class _Setup:
                 self._disk.replace(config.data / SHARES_NOTE, shares_note(options.shares_to, files))
 
         return new_recovery_key(
-            options, config.region, entropy, before_writing=note_shares, after_printing=self._confirm_shares
+            options,
+            config.region,
+            entropy,
+            before_writing=note_shares,
+            after_printing=partial(confirm_shares, self._dialogue),
         )
-
-    def _confirm_shares(self, shares: Sequence[str]) -> None:
-        """The shares stay on the screen until then, so that a wrong copy can be corrected."""
-        if not self._dialogue.can_ask:
-            return
-        question = "To test a copy, type check. Type yes once all shares are written down"
-        while self._dialogue.ask(question, option="", check=_check_yes) == "check":
-            self._dialogue.tell(check_copy(shares))
-        print(CLEARED, end="", file=sys.stderr, flush=True)
 
     def _void_shares(self, config: NodeConfig) -> list[Path] | None:
         """Returns the files in --shares-to, if they are all from an attempt that created no region."""
@@ -491,8 +484,3 @@ class _Setup:
             **(point_fields(restored) if restored else {}),
         }
         output.result(result, lines=[*map(printable, lines)])
-
-
-def _check_yes(answer: str) -> None:
-    if answer not in ("yes", "check"):
-        raise ValueError("without the shares, no backup can be restored. Ctrl-C stops here, and creates no region")
