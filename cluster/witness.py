@@ -15,6 +15,9 @@ Pairs compare by term, then by index. An intact disk is never below the node's o
 - A member stores a term before it acknowledges anything in it. So a disk with a later term than the pair's was written
   after that acknowledgement, and has the entries.
 
+The second point fails once a rolled-back node has run: an election raises its term. So the node's process records a
+detected rollback in the data directory, and doesn't rely on detecting it again (node/daemon/kms.py).
+
 Only peers can detect a rollback. A region of one node can't, nor can a region in which every member was rolled back.
 """
 
@@ -28,7 +31,7 @@ NOTHING_KNOWN: Final[Acknowledged] = (Term(0), LogIndex(0))
 
 
 class RolledBack(Exception):
-    """This node's disk holds less than the node had acknowledged. It stops, and may return only as a new learner."""
+    """This node's disk holds less than the node had acknowledged. It stops, and must not start again."""
 
 
 class WitnessTable:
@@ -94,6 +97,5 @@ class OwnRecord:
             raise RolledBack(
                 f"node {self._node} had acknowledged term {told[0]} index {told[1]}, "
                 f"but its disk holds only term {had[0]} index {had[1]}: "
-                "it was rolled back and may neither vote nor serve; remove it and let it join as a new learner, or use "
-                "`keycluster region recover` if no majority of the voters is left"
+                "it was rolled back and may neither vote nor serve"
             )

@@ -29,7 +29,7 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.restore import NoteRollback
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.types import LogIndex
-from keycluster.cluster.wire.errors import NOT_READY, KmsError
+from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.archive.destination import Destination
 from keycluster.node.archive.reading import checked_head, read_segment
 from keycluster.node.archive.segment import is_written_by_region
@@ -41,6 +41,11 @@ LOOK_S_MAX: Final = 3.0
 """The longest time that a starting node waits for the object store, to check whether its disk was rolled back."""
 FOLLOWER_S_MAX: Final = 3.0
 POLL_S: Final = 0.02
+ROLLED_BACK: Final = (
+    "The region isn't ready for applications: it was rolled back, and lacks writes that its archive has. To keep them, "
+    "restore the archive, or run `keycluster region recover` on a member that wasn't rolled back. `keycluster region "
+    'confirm-restore` gives them up. See "After a rollback" in the manual'
+)
 
 log = structlog.get_logger(__name__)
 
@@ -101,7 +106,7 @@ class RollbackGuard:
             elif suspected.archived < term_start:
                 break
             elif await self._destination.record(suspected):
-                log.error(NOT_READY, log_ends=suspected.after, archive_reaches=suspected.archived)
+                log.error(ROLLED_BACK, log_ends=suspected.after, archive_reaches=suspected.archived)
             await trio.sleep(POLL_S)
         self._replica.is_withheld = False
         await trio.sleep_forever()

@@ -41,7 +41,16 @@ from keycluster.node.settings.seals import SealKind
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup.findings import NextStart
 from keycluster.node.startup.variables import check_variables
-from keycluster.node.storage.data_directory import DROPPED_NAME, Stores, holds_node, is_dropped, lock_data, open_stores
+from keycluster.node.storage.data_directory import (
+    DROPPED_NAME,
+    ROLLED_BACK_NAME,
+    Stores,
+    holds_node,
+    is_dropped,
+    is_rolled_back,
+    lock_data,
+    open_stores,
+)
 from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.commit import running_commit
 from keycluster.node.system.environment import MountedDisk, RealDisk, real_environment
@@ -64,6 +73,10 @@ PROCESS_MEMORY: Final = 512 << 20
 
 STOPPED_BY = (StoreError, RolledBack, StateDiverged, RejectedByPeer, InvariantBroken, OSError)
 """Fatal errors whose messages are meant for the operator. Any other exception is a bug and prints a traceback."""
+ROLLBACK_ADVICE: Final = (
+    "if the region serves, replace this node. Otherwise run `keycluster region recover` on a member that wasn't rolled "
+    'back, such as a standby, or restore the archive. See "After a rollback" in the manual'
+)
 
 log = structlog.get_logger(__name__)
 
@@ -154,10 +167,13 @@ def default_cache_bytes(memory: int) -> int:
     return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
 
 
-def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = False) -> OpenDataDirectory:
+def open_folder(
+    config: NodeConfig, *, environment: Environment, waits: bool = False, for_recovery: bool = False
+) -> OpenDataDirectory:
     """Opens, locks and unseals the node's data directory; the caller closes it. Blocking. Raises CommandFailed.
 
-    With `waits`, which needs the main thread, unavailable seals are retried.
+    With `waits`, which needs the main thread, unavailable seals are retried. A rolled-back node opens only
+    `for_recovery`.
     """
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
@@ -177,6 +193,8 @@ def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = F
         raise CommandFailed(str(error)) from None
     try:
         _refuse_if_dropped(config, environment)
+        if not for_recovery:
+            _refuse_if_rolled_back(config, environment)
         outlive_children(config.data)
         unsealed = _unseal(config, environment, waits=waits)
         seal = unsealed.seal
@@ -206,6 +224,16 @@ def _refuse_if_dropped(config: NodeConfig, environment: Environment) -> None:
         )
 
 
+def _refuse_if_rolled_back(config: NodeConfig, environment: Environment) -> None:
+    # security.md, 5. If the peer that noticed is down at this start, a sole voter would serve keys that were disabled.
+    if is_rolled_back(config.data, environment.disk):
+        raise CommandFailed(
+            f"node {config.node} doesn't start: it was rolled back and may neither vote nor serve, as "
+            f"{config.data / ROLLED_BACK_NAME} records",
+            hint=ROLLBACK_ADVICE,
+        )
+
+
 def _unseal(config: NodeConfig, environment: Environment, *, waits: bool) -> Unsealed:
     if not waits:
         return Unsealed(open_seal(config, disk=environment.disk), seal_warning(config))
@@ -225,18 +253,25 @@ async def run_node(node: Node) -> None:
 def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandFailed:
     """Converts a node's expected fatal errors (`STOPPED_BY`) to one CommandFailed. Re-raises a group with others.
 
-    If the node was dropped, this records that in its data directory. Blocking.
+    If the node was dropped or rolled back, this records that in its data directory. Blocking.
     """
     if (farewell := group.subgroup(_is_farewell)) is not None:
         # The dropped voters may be a quorum of their old membership, and would serve if they couldn't reach the region.
-        try:
-            RealDisk().replace(node.config.data / DROPPED_NAME, f"{describe(farewell)}\n".encode())
-        except (OSError, StoreError) as error:
-            log.warning("can't record that this node was dropped: disable its service", reason=str(error))
+        _write_marker(node.config.data / DROPPED_NAME, farewell)
+    if (rollback := group.subgroup(RolledBack)) is not None:
+        _write_marker(node.config.data / ROLLED_BACK_NAME, rollback)
     expected, others = group.split(STOPPED_BY)
     if others is not None or expected is None:
         raise group
-    return CommandFailed(f"node {node.config.node} stops: {describe(expected)}")
+    hint = None if rollback is None else ROLLBACK_ADVICE
+    return CommandFailed(f"node {node.config.node} stops: {describe(expected)}", hint=hint)
+
+
+def _write_marker(path: Path, cause: BaseException) -> None:
+    try:
+        RealDisk().replace(path, f"{describe(cause)}\n".encode())
+    except (OSError, StoreError) as error:
+        log.warning("can't record that this node must not start again: disable its service", reason=str(error))
 
 
 def _is_farewell(error: BaseException) -> bool:

@@ -48,7 +48,7 @@ from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.seals.sealing import NodeSecrets, SealedFile
-from keycluster.node.storage.data_directory import Stores, finish_recovery
+from keycluster.node.storage.data_directory import ROLLED_BACK_NAME, Stores, finish_recovery
 
 
 class RecoveryRefused(Exception):
@@ -66,6 +66,7 @@ class Survivor:
     acknowledged: LogIndex  # The highest index that any member is known to have had on disk.
     others: tuple[MemberRecord, ...]  # The members that recovery would drop.
     void: tuple[str, ...] = ()  # The names of the commands in the log that this release fails at.
+    is_rolled_back: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +79,7 @@ class _FinalState:
     running_ns: int
 
 
-def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
+def look_at_survivor(node: NodeId, stores: Stores, *, is_rolled_back: bool = False) -> Survivor:
     """Inspects a stopped node.
 
     Raises `RecoveryRefused` if it can't continue alone, or is already a quorum by itself.
@@ -89,7 +90,7 @@ def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
         raise RecoveryRefused(f"can't recover {node}: according to its own log it is not a member, or not yet")
     if lacking(stores.keyring, view):
         raise RecoveryRefused(f"can't recover {node}: it had only just joined, and lacks one of the domain keys")
-    if end.membership.has_quorum([node]):
+    if end.membership.has_quorum([node]) and not is_rolled_back:  # A rolled-back node has no other way to start.
         raise RecoveryRefused(f"{node} is already a majority of its region's voters: start it normally")
     return Survivor(
         term=log.term(log.last_index),
@@ -99,6 +100,7 @@ def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
         acknowledged=max([log.last_index, *(index for _, index in log.witness.values())]),
         others=tuple(member for member in members if member.node != node),
         void=tuple(name_of(entry) for entry, is_void in _missing_decisions(stores, []) if is_void),
+        is_rolled_back=is_rolled_back,
     )
 
 
@@ -136,6 +138,8 @@ async def go_on_alone(
     await trio.sleep((config.timing.election_ns + config.timing.lease_ns) / SECOND)
     now = environment.clock.wall()
     await environment.disk.run(lambda: _decide(config.node, stores, sealed_file, now, further_timeline))
+    # Last, so that a crash can't let the node start with its old membership. The recovery can be repeated.
+    await environment.disk.run(lambda: environment.disk.remove(config.data / ROLLED_BACK_NAME))
 
 
 def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime, further_timeline: str) -> None:

@@ -8,6 +8,7 @@
     lock          locked by the process that uses the directory: a running node, `init` or `join`
     unfinished    a marker; exists only while `init` or `join` is creating the node
     dropped       a marker; `region recover` on another node has dropped this one, which must not start again
+    rolled-back   a marker; a peer has shown that this disk lost writes, so the node must not start unless recovered
     join.sealed   the keys of a joining node; exists only until the join completes
 
 The `unfinished` marker is written before any part of the node, and removed once the node is complete. Nothing depends
@@ -40,6 +41,7 @@ from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
 
 MARK_NAME = "unfinished"
 DROPPED_NAME = "dropped"
+ROLLED_BACK_NAME = "rolled-back"
 LOCK_NAME = "lock"
 LOG_FOLDER = "log"
 STATE_FOLDER = "state"
@@ -75,8 +77,9 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
         disk.replace(data / MARK_NAME, MARK)
         for path in remains:
             disk.remove(path)
-        if is_dropped(data, disk):
-            disk.remove(data / DROPPED_NAME)
+        for marker in (DROPPED_NAME, ROLLED_BACK_NAME):
+            if marker in disk.list(data):
+                disk.remove(data / marker)
         if not keep_pending:
             disk.remove(data / PENDING_NAME)
         yield
@@ -172,6 +175,11 @@ def is_unfinished(data: Path, disk: Disk) -> bool:
 def is_dropped(data: Path, disk: Disk) -> bool:
     """Whether the node was told that its region continues without it. Such a node must not start."""
     return DROPPED_NAME in disk.list(data)
+
+
+def is_rolled_back(data: Path, disk: Disk) -> bool:
+    """Whether the node has learnt that its disk lacks entries that it had acknowledged."""
+    return ROLLED_BACK_NAME in disk.list(data)
 
 
 def holds_node(data: Path, disk: Disk) -> bool:

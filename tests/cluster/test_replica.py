@@ -327,7 +327,7 @@ def test_rolled_back_node_finds_out_and_neither_votes_nor_serves() -> None:
         write(world)
     world.crash(victim.node)
     victim.disk = old
-    with pytest.raises(RolledBack, match="join as a new learner"):
+    with pytest.raises(RolledBack, match="may neither vote nor serve"):
         world.start(victim.node)
     replica = replica_of(victim)
     assert not replica.may_serve(victim.now(world.t))

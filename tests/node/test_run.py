@@ -4,11 +4,14 @@ import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
 import trio
 
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.region.recovery import recover_region
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
 from keycluster.cluster.schema.region.members import MemberRole, load_member
 from keycluster.cluster.schema.region.records import region_version
@@ -18,7 +21,7 @@ from keycluster.cluster.types import KeyId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.limits import NEWCOMERS
 from keycluster.node.consensus.raft_driver import LogRetention
-from keycluster.node.daemon.kms import failure_of
+from keycluster.node.daemon.kms import failure_of, open_folder
 from keycluster.node.identity.pki import AuthorityName
 from keycluster.node.system.environment import RealDisk, real_environment
 from keycluster.node.system.network import RealNetwork
@@ -129,7 +132,7 @@ async def test_a_removed_voter_ends(tmp_path: Path) -> None:
         await region.remove("n2", at="n1")
         failure = await region.failure_of("n2")
         assert isinstance(failure, ExceptionGroup)
-        assert "was removed" in str(failure_of_node(failure))
+        assert "was removed" in str(failure_of_node(region, "n2", failure))
         await region.all_serve(voters=2)
         assert region.has("n0", await region.create_key("n1"))
 
@@ -316,18 +319,53 @@ async def test_a_rolled_back_node_ends(tmp_path: Path) -> None:
         shutil.rmtree(region.data("n2"))
         shutil.copytree(tmp_path / "copy", region.data("n2"))
         await region.start("n2")
-        assert "rolled back" in str(failure_of_node(await region.failure_of("n2")))
+        assert "rolled back" in str(failure_of_node(region, "n2", await region.failure_of("n2")))
 
 
-def failure_of_node(failure: BaseException) -> BaseException:
-    """Returns the failure with which the command line would exit."""
+@pytest.mark.slow
+async def test_a_rolled_back_sole_voter_starts_again_only_after_a_recovery(tmp_path: Path, capsys) -> None:
+    """At the later starts, the standby that noticed the rollback is down."""
+    async with region_in_process(tmp_path) as region:
+        await region.found("n0")
+        await region.join("n1", az="b", role=MemberRole.LEARNER)
+        await region.all_serve(voters=1)
+        kept = await region.create_key("n0")
+        await region.kill("n0")
+        shutil.copytree(region.data("n0"), tmp_path / "copy")
+        await region.start("n0")
+        await region.all_serve(voters=1)
+        for _ in range(3):
+            await region.create_key("n0")
+        await region.kill("n0")
+        shutil.rmtree(region.data("n0"))
+        shutil.copytree(tmp_path / "copy", region.data("n0"))
+        await region.start("n0")
+        assert "wasn't rolled back" in failure_of_node(region, "n0", await region.failure_of("n0")).hint
+        await region.kill("n1")
+        config, environment = region.config("n0"), real_environment()
+
+        def recover(is_agreed: bool) -> None:
+            options = {"config_file": tmp_path / "n0.toml", "environment": environment, "output": Output(json=False)}
+            recover_region(config, is_agreed=is_agreed, **options)
+
+        with pytest.raises(CommandFailed, match="nothing was changed"):
+            await trio.to_thread.run_sync(recover, False)
+        assert "ROLLED BACK" in capsys.readouterr().out
+        with pytest.raises(CommandFailed, match="it was rolled back"):
+            open_folder(config, environment=environment)
+
+        await trio.to_thread.run_sync(recover, True)
+        open_folder(config, environment=environment).close()
+        await region.start("n0")
+        await region.all_serve(voters=1)
+        assert region.has("n0", kept)
+        await region.create_key("n0")
+
+
+def failure_of_node(region: RegionInProcess, name: str, failure: BaseException) -> CommandFailed:
+    """Handles the failure as the node's process would, and returns the one with which that exits."""
     assert isinstance(failure, BaseExceptionGroup)
-    return failure_of(_Named(), failure)  # type: ignore[arg-type]  # All that is asked of a node.
-
-
-class _Named:
-    class config:  # noqa: N801
-        node = "n2"
+    return failure_of(SimpleNamespace(config=region.config(name)), failure)
 
 
 class FullDisk(RealDisk):

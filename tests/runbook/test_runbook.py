@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 ACCOUNT, TEAM = "123456789012", "210987654321"
 COMMANDS_MAX = 15
 PASSPHRASE = [("officer's key: ", "correct horse battery staple"), ("Once more: ", "correct horse battery staple")]
+WRITTEN_DOWN = [("written down: ", "yes")]
 READY = f"keycluster node ready --config {CONFIG} || true"
 CONFIRM = (
     f"keycluster region confirm-restore --trail s3://kms --env-file {ENVIRONMENT} --replay --accept-unsigned --yes"
@@ -100,9 +101,9 @@ def test_backups(site: Site) -> None:
     desk.run("for name in a b; do age-keygen -o $name.key; age-keygen -y $name.key > $name.pub; done")
     desk.run("gpg --batch --passphrase '' --quick-generate-key c future-default; gpg --armor --export > c.asc")
     with section("backups", "The recovery key") as step:
-        step(desk)
+        step(desk, WRITTEN_DOWN)
         assert "share 1 of 3" in step(desk)
-    shares = typed_shares(desk.run("gpgconf --kill all; keycluster recovery-key create --replace"))
+    shares = typed_shares(desk.run("gpgconf --kill all; keycluster recovery-key create --replace", typed=WRITTEN_DOWN))
     with section("backups", "Back up every night") as step:
         step(desk)
         assert "has the scope backup" in desk.run("keycluster key list --endpoints backup.json || true")
@@ -325,6 +326,22 @@ def test_replace_a_machine(site: Site) -> None:
     wait_for(lambda: "d: none of" in site.desk.run("keycluster status"))
     site.update_proxy()
     site.until_fit()
+
+
+def test_reuse_a_damaged_nodes_machine(site: Site) -> None:
+    desk, machine = site.desk, site["c"]
+    machine.run("systemctl stop keycluster; shred /var/lib/keycluster/data/state/state.db*")
+    machine.run("! systemctl start keycluster")
+    with section("runbook", "Reuse the machine") as step:
+        step(desk, AZ="room-c")
+        shutil.move(desk.file("join.token"), machine.file("join.token"))
+        [new] = re.findall(r"node (\S+) of .* is serving", step(machine, NODE="c", SEAL=TANG))
+        step(desk, NODE="c")
+    site.until_serves(new)
+    assert set(site.status()) == {"a", "b", new}
+    site.update_proxy()
+    site.until_fit()
+    site.check_application()
 
 
 def test_key_compromised(site: Site) -> None:

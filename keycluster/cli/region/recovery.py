@@ -30,6 +30,7 @@ from keycluster.node.membership.recovery import (
     look_at_survivor,
 )
 from keycluster.node.seals.sealing import SealedFile
+from keycluster.node.storage.data_directory import is_rolled_back
 
 YES: Final = "yes"
 
@@ -41,7 +42,7 @@ def recover_region(
 
     `is_agreed`: the operator has agreed beforehand.
     """
-    folder = open_folder(config, environment=environment)
+    folder = open_folder(config, environment=environment, for_recovery=True)
     try:
         trio.run(partial(_recover, config, config_file, folder, environment, is_agreed=is_agreed, output=output))
     except (RecoveryRefused, StoreError) as error:
@@ -59,7 +60,9 @@ async def _recover(
     is_agreed: bool,
     output: Output,
 ) -> None:
-    survivor = look_at_survivor(config.node, folder.stores)
+    survivor = look_at_survivor(
+        config.node, folder.stores, is_rolled_back=is_rolled_back(config.data, environment.disk)
+    )
     secrets = certified_for(
         *node_hosts(config),
         folder.secrets,
@@ -134,6 +137,7 @@ def _facts(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) ->
         "Applied": survivor.applied_index,
         "NewestChange": survivor.changed / SECOND,
         "EntriesMissing": max(survivor.acknowledged - survivor.last_index, _further(survivor, archive)),
+        "RolledBack": survivor.is_rolled_back,
         "Archive": _archive_facts(survivor, archive),
         "VoidCommands": list(survivor.void),
         "Forgets": [
@@ -149,7 +153,10 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
     yield ""
     yield f"its log ends   in term {survivor.term} at entry {survivor.last_index}, of {when(survivor.changed / SECOND)}"
     yield f"its state      has all up to entry {survivor.applied_index}; the rest of the log is added"
-    yield f"known missing  {f'{missing} entries, which another member had' if missing else 'nothing'}"
+    if survivor.is_rolled_back:
+        yield "known missing  entries that it had acknowledged: its disk was ROLLED BACK"
+    else:
+        yield f"known missing  {f'{missing} entries, which another member had' if missing else 'nothing'}"
     yield f"the archive    {printable(_archive_line(survivor, archive))}"
     for name in survivor.void:
         yield f"is skipped     {name}, which this release fails at. If the others ran another release, use that"
@@ -157,8 +164,13 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
         yield f"is forgotten   {member.node}, {member.wanted.value} in {member.az}, at {member.peer_address}"
     yield ""
     yield "Later writes are lost: keys created since then are gone, with all data encrypted under them, and"
-    yield "keys disabled since then work again. If this node served until the quorum was lost, nothing is missing."
-    yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."
+    if survivor.is_rolled_back:
+        yield "keys disabled since then work again. The member that noticed the rollback has later writes:"
+        yield "recover on a member that wasn't rolled back, such as a standby. Continue here only if none is left."
+        yield "If all were rolled back, choose the one whose disk is the most recent."
+    else:
+        yield "keys disabled since then work again. If this node served until the quorum was lost, nothing is missing."
+        yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."
     if isinstance(archive, str) or archive.index > survivor.applied_index:
         yield ""
         yield "To keep the later writes of an archive, revocations included, use `keycluster region restore` instead."
