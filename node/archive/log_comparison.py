@@ -1,7 +1,7 @@
 """Finds out whether the region's continuous backup (archive) has writes that a surviving node's Raft log lacks.
 
-`region recover` uses this after the loss of a quorum. The archived objects' names contain their log indexes, so no
-object is downloaded.
+`region recover` uses this after the loss of a quorum. The archived objects' names contain their log indexes, so
+nothing is downloaded but the fork points of timelines that the node doesn't know.
 """
 
 from dataclasses import dataclass
@@ -13,6 +13,7 @@ from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.records import load_region
+from keycluster.node.archive.lineage import last_shared_index, read_fork
 from keycluster.node.archive.names import TIMELINE, timeline_prefix
 from keycluster.node.archive.timeline import Timeline
 
@@ -69,10 +70,12 @@ async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end
     own = "" if archive is None else archive.timeline
     recorded = 0 if archive is None or archive.chain is None else archive.chain.end
     directory = timeline_prefix(region, "" if record is None else record.region_id, "").removesuffix("/")
+    # An operator has acknowledged the timelines up to this one, for example as rehearsals.
+    acknowledged = "" if record is None or record.contested_timeline else record.known_timeline
     ends: dict[str, ArchiveEnd] = {}
     for prefix in await store.folders(directory):
         name = prefix.removeprefix(directory).removesuffix("/")
-        if TIMELINE.fullmatch(name) and name >= own:  # Names begin with the time.
+        if TIMELINE.fullmatch(name) and (name == own or name > max(own, acknowledged)):  # Names begin with the time.
             timeline = Timeline(store, prefix)
             indexes = [listed.snapshot.index for listed in await timeline.snapshots()]
             indexes += [segment.last for segment in await timeline.segments(beyond=max(indexes, default=0))]
@@ -80,6 +83,18 @@ async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end
                 ends[name] = ArchiveEnd(str(timeline), max(indexes))
     if not ends:
         raise ArchiveNotChecked(f"{store} has no current timeline of this region")
+    if own in ends and ends[own].index > log_end:
+        return ends[own]
+
+    # A higher index in another history isn't "further". Otherwise an intact standby would send its operator to the
+    # timeline that the rolled-back voters began.
+    forks = {name: await read_fork(Timeline(store, f"{directory}{name}/")) for name in ends if name != own}
+    for name in forks:
+        if (shared := last_shared_index(own, name, forks)) is not None and shared < log_end:
+            raise ArchiveNotChecked(
+                f"the timeline {ends[name].timeline} forked after entry {shared}, so it lacks this node's later "
+                "entries. It has others, which matter only if applications wrote to it"
+            )
     furthest = max(ends.values(), key=lambda end: end.index)
     if furthest.index > log_end:
         return furthest

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from contextlib import closing
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -14,12 +15,15 @@ from keycluster.cli.backup import backup_commands
 from keycluster.cli.main import main
 from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.log_comparison import ArchiveNotChecked, find_archive_end
 from keycluster.node.archive.names import parse_segment
 from keycluster.node.config import ArchiveConfig, load_config, write_config
 from keycluster.node.storage.data_directory import open_stores
 from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import EAST, operator_of, running_region
 from tests.support.node.region_on_disk import node_config, secrets_on_disk
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -248,6 +252,70 @@ def test_the_operator_chooses_among_timelines(operator, foreign):
     assert operator.verify().count("is whole") == 2
     operator.restore(source=own)
     assert operator.restored_states()[0] is DISABLED
+
+
+@pytest.fixture(scope="module")
+def forked(tmp_path_factory):
+    """An archive whose newest timeline is a rolled-back node's, and a configuration for that node's intact disk."""
+    folder = tmp_path_factory.mktemp("forked")
+
+    async def write():
+        async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive", strict=True)) as old:
+
+            def archive():
+                return load_archive(old.node("n0").member.consensus.view)
+
+            async with operator_of(old) as client:
+                await client.set_recovery_key(**await trio.to_thread.run_sync(new_recovery_key, folder / "shares"))
+            await old.until(lambda: archive() and archive().chain)
+            original = archive().timeline
+            await old.stop("n0")
+            shutil.copytree(old.data("n0"), folder / "snapshot")
+            await old.start("n0")
+            await old.all_serve()
+            key = old.stored("n0", await old.create_key("n0"))
+            await old.until(lambda: archive().chain.end >= key.current.index)
+            # Timelines that begin within one second sort by their random ids.
+            await until(lambda: f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}" > original)
+            await old.stop("n0")
+            shutil.move(old.data("n0"), folder / "intact")
+            shutil.move(folder / "snapshot", old.data("n0"))
+            await old.start("n0")
+            await old.until(lambda: archive().timeline != original and archive().chain)
+            return Written(folder, [key]), replace(old.config("n0"), data=folder / "intact")
+
+    return trio.run(write)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_restore_names_the_timeline_that_continued(forked, tmp_path, capsys, is_damaged):
+    operator = Operator(forked[0], tmp_path, capsys)
+    original, newest = sorted(operator.archive.glob("*/*"))
+    for path in original.rglob("*.kc*") if is_damaged else ():
+        path.write_bytes(b"damaged")
+    listing = operator.restore(status=1)
+    assert listing.count("last write: index") == 2
+    assert f"forked from timeline {original.name} after index" in listing
+    assert "lacks its later writes" in listing
+    said = operator.restore(source=newest)
+    assert f"timeline {original} continued after the fork" in said
+    assert f"key take-back {original.parent}`" in said
+    assert operator.restored_states() == [None]
+
+
+def test_a_restore_is_silent_about_a_timeline_that_ended_at_the_fork(forked, tmp_path, capsys):
+    operator = Operator(forked[0], tmp_path, capsys)
+    original, newest = sorted(operator.archive.glob("*/*"))
+    shutil.rmtree(original / "changes")
+    assert "take-back" not in operator.restore(source=newest)
+
+
+async def test_an_intact_member_is_not_sent_to_the_rolled_back_timeline(forked):
+    (written, config), environment = forked, real_environment()
+    stores = open_stores(config, secrets_on_disk(config, environment), environment=environment)
+    archive = open_archive(written.folder / "archive", environment)
+    with closing(stores.log), closing(stores.state), pytest.raises(ArchiveNotChecked, match="lacks this node's later"):
+        await find_archive_end(archive, EAST, stores.state.view, log_end=stores.log.last_index)
 
 
 def test_another_regions_name_is_refused(operator, tmp_path):

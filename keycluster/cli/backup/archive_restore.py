@@ -14,13 +14,13 @@ import trio
 from keycluster.cli.backup.archive_access import reading
 from keycluster.cli.backup.destinations import ObjectsUnusable
 from keycluster.cli.backup.hidden_versions import hidden_end
+from keycluster.cli.backup.timeline_choice import only_timeline, sibling_warnings
 from keycluster.cli.common.output import CommandFailed, printable, when
 from keycluster.cli.common.progress import file_progress
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.types import SECOND, LogIndex
-from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.archive.plan import RestorePlan, Until, plan_restore
 from keycluster.node.archive.replay import Replay, later_materials
 from keycluster.node.archive.timeline import Timeline
@@ -42,7 +42,7 @@ class ArchiveRestore:
         environment: Environment,
     ) -> None:
         """`folder` is for temporary files. Raises CommandFailed."""
-        self._timeline = _only_timeline(timelines, region)
+        self._timeline = only_timeline(timelines, region)
         self._options = options
         self._folder = folder
         self._environment = environment
@@ -52,10 +52,16 @@ class ArchiveRestore:
             raise self._stopped_short(f"index {self.plan.path.end}", self.plan.obstacle)
         if not options.partial and (hidden := hidden_end(self._timeline, options)) is not None:
             raise self._stopped_short(f"index {self.plan.path.end}", hidden)
+        self._warnings = sibling_warnings(self._timeline, environment, with_hidden=options.hidden_versions)
+        for line in self._warnings:
+            warn(line)
 
     @contextmanager
     def opened(self, key: OpenRecoveryKey) -> Iterator[OpenedBackup]:
         """Replays the archive, and yields the resulting state. Raises CommandFailed."""
+        if not self._options.shares_file and sys.stdin is not None and sys.stdin.isatty():
+            for line in self._warnings:  # The prompt for the shares has cleared the screen.
+                warn(line)
         with reading(self._timeline):
             self.plan = authenticated(self.plan, key, self._environment)
         for line in self.plan.skipped:
@@ -180,34 +186,3 @@ def counting(title: str, total: int | None) -> Iterator[Progress]:
 
 def warn(text: str) -> None:
     print(f"warning: {printable(text)}", file=sys.stderr)
-
-
-def _only_timeline(timelines: Sequence[Timeline], region: str | None) -> Timeline:
-    """Never chooses among a region's timelines: the newest may be a rehearsal's, and the oldest long superseded."""
-    own = [timeline for timeline in timelines if region is None or _region_of(timeline) in (None, region)]
-    if not own:
-        found = ", ".join(sorted({_region_of(timeline) or "" for timeline in timelines}))
-        raise CommandFailed(
-            f"this is an archive of region {found}, and the configuration is for {region}",
-            hint="the region's name can't change, because it is part of every key's ARN",
-        )
-    if len(own) == 1:
-        return own[0]
-    for timeline in own:
-        with reading(timeline):
-            print(f"timeline: {printable(str(timeline))}  {trio.run(_activity, timeline)}", file=sys.stderr)
-    raise CommandFailed(
-        f"the archive has {len(own)} timelines{f' of region {region}' if region else ''}: each restore, recovery and "
-        "rehearsal begins one",
-        hint="restore the lost region's timeline instead; `keycluster backup verify` shows when each one ends",
-    )
-
-
-def _region_of(timeline: Timeline) -> str | None:
-    found = REGION_DIRECTORY.fullmatch(timeline.prefix.partition("/")[0])
-    return None if found is None else found[1]
-
-
-async def _activity(timeline: Timeline) -> str:
-    snapshots = [listed.snapshot for listed in await timeline.snapshots() if listed.is_complete]
-    return f"last snapshot: {when(snapshots[-1].time / SECOND) if snapshots else 'none'}"

@@ -18,8 +18,18 @@ OLDER, OWN, NEWER = (f"2027010{day}T000000Z-{'0' * 16}" for day in "123")
 @pytest.fixture(autouse=True)
 def survivor(monkeypatch):
     archive = SimpleNamespace(timeline=OWN, chain=SimpleNamespace(end=40))
-    monkeypatch.setattr(log_comparison, "load_region", lambda _: SimpleNamespace(region_id="id"))
+    region = SimpleNamespace(region_id="id", known_timeline="", contested_timeline="")
+    monkeypatch.setattr(log_comparison, "load_region", lambda _: region)
     monkeypatch.setattr(log_comparison, "load_archive", lambda _: archive)
+    return region
+
+
+async def archive_with(folder, ends):
+    store = open_archive(folder, real_environment())
+    for timeline, end in ends.items():
+        name = segment_name(ArchivedSegment("1" * 16, "2" * 16, 20, end))
+        await store.create(timeline_prefix("dc", "id", timeline) + name, b"x")
+    return store
 
 
 @pytest.mark.parametrize(
@@ -27,6 +37,7 @@ def survivor(monkeypatch):
     [
         ({OWN: 60}, 60),
         ({OLDER: 90, OWN: 45}, 45),
+        ({OWN: 60, NEWER: 70}, 60),
         ({OWN: 45, NEWER: 70}, 70),
         ({OWN: 45, NEWER: 48}, "doesn't know the timeline"),
         ({OWN: 30}, "is an old copy"),
@@ -34,15 +45,20 @@ def survivor(monkeypatch):
     ],
 )
 async def test_the_end_of_an_archive(tmp_path, ends, expected):
-    store = open_archive(tmp_path, real_environment())
-    for timeline, end in ends.items():
-        name = segment_name(ArchivedSegment("1" * 16, "2" * 16, 20, end))
-        await store.create(timeline_prefix("dc", "id", timeline) + name, b"x")
+    store = await archive_with(tmp_path, ends)
     if isinstance(expected, int):
         assert (await find_archive_end(store, "dc", None, log_end=50)).index == expected
     else:
         with pytest.raises(ArchiveNotChecked, match=expected):
             await find_archive_end(store, "dc", None, log_end=50)
+
+
+async def test_a_rehearsal_is_ignored_once_it_is_acknowledged(tmp_path, survivor):
+    store = await archive_with(tmp_path, {OWN: 45, NEWER: 70})
+    survivor.known_timeline = survivor.contested_timeline = NEWER
+    assert (await find_archive_end(store, "dc", None, log_end=50)).name == NEWER
+    survivor.contested_timeline = ""
+    assert (await find_archive_end(store, "dc", None, log_end=50)).name == OWN
 
 
 async def test_a_silent_store_is_not_checked(monkeypatch):
