@@ -40,6 +40,7 @@ from keycluster.node.identity.pki import (
     to_pem,
 )
 from keycluster.node.seals.sealing import (
+    SealedFileUnreadable,
     SealError,
     new_passphrase_seal,
     open_bytes,
@@ -278,12 +279,14 @@ def has_tenant(folder: Path, *, disk: Disk) -> bool:
 
 
 def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
-    """Decrypts the HSM cluster's CA. Raises `TenantMissing` if there is none or the passphrase is wrong."""
+    """Decrypts the HSM cluster's CA. Raises `TenantMissing` if it is missing, unreadable or doesn't decrypt."""
     if not has_tenant(folder, disk=disk):
         raise TenantMissing(f"{folder} has no tenant: `keycluster hsm init` creates one")
     try:
         seal = open_passphrase_seal(passphrase, data=folder, disk=disk, name=OFFICER_NAME)
         sealed = msgspec.msgpack.decode(open_bytes(read_sealed(folder, disk, OFFICER_NAME), seal), type=_Sealed)
+    except SealedFileUnreadable as error:
+        raise TenantMissing(str(error)) from None
     except (SealError, msgspec.MsgspecError):
         raise TenantMissing(f"the passphrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
     authority = Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key)

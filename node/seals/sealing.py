@@ -74,6 +74,10 @@ class SealError(Exception):
     """The seal is missing or invalid, or doesn't open this node's file. The message is one line for the operator."""
 
 
+class SealedFileUnreadable(SealError):
+    """Reading a sealed file failed, which says nothing about the passphrase or key."""
+
+
 class SealUnavailable(SealError):
     """The seal's device or service failed, and a later attempt may succeed."""
 
@@ -473,7 +477,7 @@ def read_sealed(data: Path, disk: Disk, name: str = SEALED_NAME) -> bytes:
             raise _does_not_open()
         sealed = disk.read(path)
     except OSError as error:
-        raise SealError(f"{path}: {error.strerror}") from None
+        raise SealedFileUnreadable(f"{path}: {error.strerror}") from None
     if sealed is None:
         raise SealError(f"{data} holds no node: create a region with `keycluster region init` or join one")
     return sealed

@@ -39,6 +39,7 @@ from keycluster.node.seals.sealing import (
     SEAL_BYTES,
     SEALED_NAME,
     Seal,
+    SealedFileUnreadable,
     SealError,
     SealTag,
     SealUnavailable,
@@ -351,7 +352,11 @@ class Unsealer:
                     return name, self._open_file(seal, name, passphrase)
                 except SealError as error:
                     errors.append(error)
-            raise next((error for error in errors if isinstance(error, SealUnavailable)), errors[-1])
+            # The seal is known to be wrong only if it was tried on every file.
+            untried = (
+                one for kind in (SealUnavailable, SealedFileUnreadable) for one in errors if isinstance(one, kind)
+            )
+            raise next(untried, errors[-1])
 
     def _open_file(self, seal: SealConfig, name: str, passphrase: bytes) -> Seal:
         sealed = read_sealed(self._owner.data, self._owner.disk, name)

@@ -149,7 +149,7 @@ def settle_change(config: HasSeal, passphrase: bytes, *, disk: Disk) -> bool:
     """Recovers from an interrupted change of seal by keeping the file that the configured seal opens.
 
     Returns True if that is the new file. The other file must be removed: it would retain domain keys that the node
-    erases later. With a wrong seal nothing changes.
+    erases later. With a wrong seal nothing changes. Raises `SealError`.
     """
     resealed = config.data / RESEALED_NAME
     if not disk.size(resealed):
@@ -159,6 +159,10 @@ def settle_change(config: HasSeal, passphrase: bytes, *, disk: Disk) -> bool:
         return True
     if opens(config, passphrase, disk=disk):
         disk.remove(resealed)
+    else:
+        read_sealed(
+            config.data, disk, RESEALED_NAME
+        )  # If it is unreadable, the seal may be right: report that instead.
     return False
 
 

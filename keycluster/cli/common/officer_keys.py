@@ -49,7 +49,7 @@ from keycluster.cluster.wire.approvals import (
     Quorum,
 )
 from keycluster.node.identity.pki import new_private_key
-from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, open_passphrase_seal, seal_bytes
+from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, passphrase_seal_for, seal_bytes
 from keycluster.node.system.environment import real_environment
 
 KEY_QUESTION: Final = "Passphrase of your officer's key"
@@ -152,7 +152,7 @@ def _private_key(path: Path, passphrase_file: Path | None) -> ec.EllipticCurvePr
     passphrase = read_secret(passphrase_file, KEY_QUESTION).encode() if is_encrypted else b""
     try:
         if is_sealed:
-            seal = open_passphrase_seal(passphrase, data=path.parent, disk=real_environment().disk, name=path.name)
+            seal = passphrase_seal_for(content, passphrase)  # A pipe can't be read twice.
             key = load_der_private_key(open_bytes(content, seal), None)
         else:
             key = load_pem_private_key(content, passphrase or None)
