@@ -67,6 +67,10 @@ class ReadStatus(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
 
+CATCHING_UP: Final = "catching up with the other members: wait for it"
+"""The `trouble` of a member that has reached a peer since its start, but doesn't serve yet."""
+
+
 class MemberStatus(HsmMessage, frozen=True, gc=False):
     """One entry in an HSM node's status report: a member of the cluster, and whether the reporting node reaches it."""
 

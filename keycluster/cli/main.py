@@ -72,8 +72,13 @@ def _without_root(options: argparse.Namespace) -> AbstractContextManager[None]:
     given = vars(options)
     if system.PLATFORM != "linux" or not given.get("config") or given.get("drops_root_itself"):
         return nullcontext()
-    from keycluster.node.daemon.users import without_root  # Other systems lack its modules.
+    from keycluster.node.daemon.users import as_editor, without_root  # Other systems lack its modules.
 
+    if given.get("stores_env_file") and options.node and (file := given.get("env_file") or given.get("bucket_file")):
+        from keycluster.cli.common.environment_file import read_environment_file
+
+        with as_editor(file):  # A file with credentials is usually root's alone, so it can't be read later.
+            options.env_file_variables = read_environment_file(file)
     return without_root(options.config)
 
 

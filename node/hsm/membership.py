@@ -23,6 +23,7 @@ from keycluster.cluster.wire.hsm_facts import (
     MemberFact,
 )
 from keycluster.cluster.wire.hsm_officer import (
+    CATCHING_UP,
     FACTS_BYTES_MAX,
     FACTS_MAX,
     MEMBER_RECORDS_MAX,
@@ -108,6 +109,8 @@ class MembershipCommands:
         if self.is_removed:
             return "the officer has removed this member, and its keys are destroyed"
         if not self._others.has_caught_up:
+            if self._others.responding:
+                return CATCHING_UP
             return "no other member has responded since startup: start one, or remove those that are lost"
         if self._others.is_cut_off:
             return (
@@ -337,7 +340,7 @@ class MembershipCommands:
     # Requests from a region.
 
     async def health(self) -> Health:
-        unreached = self._sharing.others().keys() - self._others.reached
+        unreached = self._sharing.others().keys() - self._others.responding
         return Health(await self.public_trouble(), tuple(sorted(unreached)), self.counts.current())
 
     async def read_members(self, request: ReadMembers) -> Members:

@@ -93,7 +93,7 @@ class HsmListener(MetricsListener):
             lacks_keys=bool(self._others.lacking),
             is_rotation_unfinished=bool(self._members.rotation_trouble()),
             requests=dict(self._log.counts),
-            reachable={node: node in reached for node in peers},
+            reachable={node: node in self._others.responding for node in peers},
             unsynced_s={node: trio.current_time() - synced[node] if node in synced else uptime_s for node in peers},
             azs=len(azs),
             reachable_azs=len({sharing.me.az, *(member.az for node, member in peers.items() if node in reached)}),

@@ -20,7 +20,10 @@ _HEAD: Final = """\
 
 def with_options(variables: Mapping[str, str], options: argparse.Namespace) -> dict[str, str]:
     """Returns the variables, overridden by --env-file and then by --s3-url. Raises CommandFailed."""
-    given = {} if options.env_file is None else read_environment_file(options.env_file)
+    if "env_file_variables" in vars(options):  # The command has read the file before it gave up root.
+        given = dict(options.env_file_variables)
+    else:
+        given = {} if options.env_file is None else read_environment_file(options.env_file)
     if options.s3_url:
         given["AWS_ENDPOINT_URL_S3"] = options.s3_url
     return _overridden(variables, given)

@@ -214,7 +214,8 @@ def _set_store(options: argparse.Namespace, output: Output, request: SetBackupSt
     return 0 if is_done else NOT_REACHED
 
 
-def status(options: argparse.Namespace, output: Output) -> None:
+def status(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 if automatic backups are on, but work at no member that responds."""
     session = OfficerSession(options)
     records, missing = session.run(lambda officer, _known, _environment: read_custody(officer))
     statuses = session.run(lambda officer, _known, _environment: officer.statuses())
@@ -232,6 +233,8 @@ def status(options: argparse.Namespace, output: Output) -> None:
     value = {"RecoveryKey": name, **shares, "LastBackup": last, "Missing": list(missing), **states_json(statuses)}
     output.result(value, lines=lines)
     warn_of_missing(missing)
+    enabled = [state for state in backup_states(statuses).values() if state.place]
+    return NOT_REACHED if enabled and not any(state.is_automatic for state in enabled) else 0
 
 
 def verify(options: argparse.Namespace, output: Output) -> None:

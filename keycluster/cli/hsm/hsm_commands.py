@@ -283,6 +283,7 @@ def _add_generating_options(command: argparse.ArgumentParser) -> None:
         help="with --node: tang:URL, key-file[:PATH], or file:TOML with [[seal]] tables (repeatable)",
     )
     add("--kmip-address", metavar="HOST:PORT", help="with --node: also serve KMIP, at this address")
+    command.set_defaults(stores_env_file=True)
 
 
 def _add_store_options(command: argparse.ArgumentParser) -> None:

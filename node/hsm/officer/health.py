@@ -7,7 +7,7 @@ import trio
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.cluster.wire.hsm_officer import CATCHING_UP, HsmStatus
 from keycluster.node.hsm.officer.client import Officer, knows_own_removal, read_status
 from keycluster.node.hsm_protocol.link_client import HsmLink
 
@@ -20,12 +20,13 @@ def find_partitions(responses: Mapping[NodeId, HsmStatus | str]) -> dict[NodeId,
     """Detects network partitions: maps each running HSM node to the running peers that it can't reach.
 
     Nodes that reach all their peers are omitted. Nodes that gave no status are ignored, because they may simply be
-    down. Removed nodes are ignored too, because they keep no connections.
+    down. Removed nodes are ignored too, because they keep no connections. So are nodes that are catching up: they
+    don't serve, and a peer counts as reached only once all its records are fetched.
     """
     running = {
         node: status
         for node, status in responses.items()
-        if isinstance(status, HsmStatus) and not knows_own_removal(status)
+        if isinstance(status, HsmStatus) and not knows_own_removal(status) and status.trouble != CATCHING_UP
     }
     unreached = {
         node: running.keys() - {each.node for each in status.members if each.is_reached}

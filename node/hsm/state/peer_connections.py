@@ -82,6 +82,8 @@ class PeerConnections:
         self._identity = identity
         self._jitter = entropy.jitter()
         self._links: dict[NodeId, HsmLink] = {}
+        self._responding: dict[NodeId, HsmLink] = {}
+        """Like `_links`, but from a member's first response on. Its first poll can take minutes."""
         self._dial_now: dict[NodeId, trio.Event] = {}
         self._pauses: dict[NodeId, trio.CancelScope] = {}
         """The scope of the wait that follows the latest poll of each member."""
@@ -98,6 +100,11 @@ class PeerConnections:
     @property
     def reached(self) -> set[NodeId]:
         return set(self._links)
+
+    @property
+    def responding(self) -> set[NodeId]:
+        """The members in `reached`, and those whose records this node is still fetching for the first time."""
+        return set(self._responding)
 
     def unpolled_s(self, node: NodeId) -> float:
         """Returns the seconds since this node last fetched new records, such as revocations, from that member."""
@@ -329,8 +336,9 @@ class PeerConnections:
                 with pause, trio.move_on_after(min(pause_s, self.cut_off_s / POLLS_PER_CUT_OFF)):
                     await link.lost.wait()
         finally:
-            if self._links.get(node) is link:
-                del self._links[node]
+            for links in (self._links, self._responding):
+                if links.get(node) is link:
+                    del links[node]
 
     async def _catch_up(self, member: HsmMember, link: HsmLink) -> None:
         """Fetches all of a member's new records. Keys that the token can't import now are fetched again later."""
@@ -339,6 +347,7 @@ class PeerConnections:
         while True:
             chain = self._sharing.chain
             response = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION, ca_id=chain.id), Facts)
+            self._responding[node] = link
             if response.rotations:
                 await self._adopt(member, link, response)
             with trio.CancelScope(shield=True):  # Learning of the member's removal cancels this task.

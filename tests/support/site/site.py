@@ -19,7 +19,7 @@ from tests.support.integrations.minio import PASSWORD, USER
 from tests.support.programs import program
 from tests.support.shown_output import check_shown_output
 from tests.support.site.machine import HOSTS, NETWORK, Machine, Typed
-from tests.support.site.page import PAGES, SHARE, TOKEN, blocks, has_place, masked
+from tests.support.site.page import PAGES, ROOT, SHARE, TOKEN, blocks, has_place, masked
 from tests.support.waiting import wait_for
 
 HERE = Path(__file__).parent
@@ -48,6 +48,7 @@ mkdir /etc/systemd/system/keycluster.service.d
 echo "[Service]
 CapabilityBoundingSet=CAP_IPC_LOCK
 AmbientCapabilities=CAP_IPC_LOCK" > /etc/systemd/system/keycluster.service.d/container.conf
+cp -r /etc/systemd/system/keycluster{,-hsm}.service.d
 """
 STORE = f"""
 mkdir -p certs data
@@ -68,9 +69,10 @@ class Section:
     """The blocks under a heading that run on the site. Calling it runs the next, and prints and checks its output."""
 
     def __init__(self, page: str, heading: str) -> None:
-        self.left = list(filter(has_place, blocks("sh", PAGES[page])[heading]))
+        """`page` is a name in docs/operate/, or a path in docs/."""
+        self._page = PAGES.get(page) or (ROOT / "docs" / page).read_text()
+        self.left = list(filter(has_place, blocks("sh", self._page)[heading]))
         self.commands = 0
-        self._page = PAGES[page]
 
     def __call__(self, machine: Machine, typed: Typed = (), **variables: str) -> str:
         __tracebackhide__ = True  # pytest would show the arguments, including typed secrets.

@@ -282,7 +282,7 @@ class StoredRegion:
         nodes = tuple(node for node in found.nodes if at in (None, node.node))
         return replace(found, nodes=nodes, credentials=credentials, ca_file=str(self.folder / CA_FILE))
 
-    def run(self, *words: str | Path, for_node: str | None = None) -> str:
+    def run(self, *words: str | Path, for_node: str | None = None, may_fail: bool = False) -> str:
         """Runs Python to completion, usually with `-m keycluster …`, and returns its output."""
         with self._given_to(for_node) as given:
             done = subprocess.run(
@@ -294,7 +294,7 @@ class StoredRegion:
                 check=False,
                 cwd=self.folder,
             )
-        assert done.returncode == 0, done.stderr or done.stdout
+        assert may_fail or done.returncode == 0, done.stderr or done.stdout
         return done.stdout
 
     def operate(self, *words: str | Path) -> str:
@@ -343,7 +343,7 @@ class StoredRegion:
 
     def wait_for_hsm_backups(self) -> None:
         status = (*KEYCLUSTER, "hsm", "backup", "status", *OFFICER)
-        wait_for(lambda: "every key is in a backup" in self.run(*status), seconds_max=HSM_BACKUP_S_MAX)
+        wait_for(lambda: "every key is in a backup" in self.run(*status, may_fail=True), seconds_max=HSM_BACKUP_S_MAX)
 
     def restore_hsm(self, backup: str, shares: str) -> None:
         """Restores the HSM cluster on a new member and starts it. Deletes the crypto user's outdated credentials."""

@@ -434,7 +434,10 @@ async def test_automatic_backups_in_a_directory(hsm, tmp_path):
         assert "keys that no backup has: 1" in await hsm(f"status {TENANT}")
         await hsm(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")
         assert "neither an absolute path" in await hsm(f"backup enable store {TENANT}", 2)
+        await hsm(f"backup enable {tmp_path}/passphrase/store {TENANT}", 1)
+        assert "warning: hsm-a: automatic backups" in await hsm(f"backup status {TENANT}", 1)
         assert "every key is in a backup" in await hsm(f"backup enable {tmp_path}/store {TENANT}")
+        await hsm(f"backup status {TENANT}")
         shares = "--shares-file shares/share-1.txt --shares-file shares/share-2.txt"
         assert (await hsm(f"backup verify store {shares}")).count("/member-") == 2
         assert (await hsm(f"backup verify store/{cluster.cluster_id} --member hsm-b")).count("/member-") == 1

@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 
 import pytest
+import trio
 
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
 from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, EnableApplications
@@ -10,6 +11,7 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from tests.support.node.hsm.applications import PASSWORD, ApplicationCluster
 from tests.support.node.hsm.custody import officer_with, require_two_of_three
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, named
@@ -27,6 +29,29 @@ async def test_status_tells_a_partition_from_a_member_that_is_down(desk, monkeyp
         assert [each["CutOffFrom"] for each in status["Members"]] == [["hsm-b"], ["hsm-a"]]
         await hsm.stop(1)
         assert not (await officer.run("status", status=1))["Partitioned"]
+
+
+async def test_a_member_that_catches_up_is_not_called_partitioned(desk, monkeypatch):
+    is_copying, may_finish, note_copies = trio.Event(), trio.Event(), ReplicatedState.note_copies
+
+    async def slowly(state, *arguments):
+        if state.me.node == "hsm-b":
+            is_copying.set()
+            await may_finish.wait()
+        await note_copies(state, *arguments)
+
+    async with desk() as officer:
+        hsm = officer.cluster.hsm
+        await hsm.stop(1)
+        monkeypatch.setattr(ReplicatedState, "note_copies", slowly)
+        await hsm.start(1)
+        await hsm.until(is_copying.is_set)
+        status = await officer.run("status", status=1)
+        assert not status["Partitioned"]
+        assert status["Members"][1]["Trouble"].startswith("catching up")
+        may_finish.set()
+        await hsm.until_all_serve()
+        await officer.run("status")
 
 
 async def test_status_counts_every_kind_of_object(desk, tmp_path):
