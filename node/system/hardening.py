@@ -2,7 +2,8 @@
 
 This disables core dumps and debuggers of the same user, keeps memory out of swap where the system allows it, refuses to
 run with a TLS key log, and makes new files private. Memory isn't wiped afterwards, because Python copies bytes freely.
-It also raises the limit on open files as far as the system allows, so that connections don't use up all descriptors.
+It also raises the limit on open files as far as the system allows, so that connections don't use up all descriptors,
+and makes `malloc` return large buffers to the system.
 
 Call `harden` first in every process that will hold secrets, including the children of `dev`.
 """
@@ -36,6 +37,11 @@ CAP_IPC_LOCK = 14
 SYSINFO_WORDS = 32  # More than `struct sysinfo` has on any platform.
 SYSINFO_TOTAL_SWAP = 8
 
+# <malloc.h>
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+LARGE_BUFFER_BYTES = 1 << 20
+
 KEY_LOG_VARIABLE = "SSLKEYLOGFILE"
 
 
@@ -61,6 +67,7 @@ def harden(environment: Mapping[str, str] | None = None) -> Hardening:
     os.umask(PRIVATE_UMASK)
     _forbid_core_dumps()
     _raise_descriptor_limit()
+    _return_large_buffers()
     hide_locals()
     return Hardening(swap_excluded=_exclude_swap(), has_swap=_has_swap())
 
@@ -123,6 +130,17 @@ def _raise_descriptor_limit() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # Fails if the system's own limit was lowered since. Then the old one stays.
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def _return_large_buffers() -> None:
+    """Fixes the size from which glibc's `malloc` gives a buffer a mapping of its own, which `free` returns.
+
+    By default that size rises to the largest buffer freed so far. Each thread's arena then keeps the space of the audit
+    segments that the thread has read: 25 MiB at 200 calls a second, in up to eight arenas for each core.
+    """
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES)
+        mallopt(M_TRIM_THRESHOLD, 2 * LARGE_BUFFER_BYTES)  # With less, each smaller buffer could cost two system calls.
 
 
 def _exclude_swap() -> bool:

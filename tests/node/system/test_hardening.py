@@ -192,3 +192,18 @@ def test_child_of_a_parent_that_is_gone_ends_itself() -> None:
     """If the parent ended before the child asked the kernel, the child finds out."""
     done = run_python("from keycluster.node.system.hardening import die_with_parent; die_with_parent(1 << 22)")
     assert done.returncode == 128 + signal.SIGTERM
+
+
+def test_a_thread_does_not_keep_the_space_of_large_buffers() -> None:
+    done = run_python(
+        "import psutil\n"
+        "from concurrent.futures import ThreadPoolExecutor\n"
+        "from keycluster.node.system.hardening import harden\n"
+        "harden()\n"
+        "before = psutil.Process().memory_info().rss\n"
+        "with ThreadPoolExecutor(1) as pool:\n"
+        "    for _ in range(3):\n"
+        "        pool.submit(lambda size: len(b'x' * size), 16 << 20).result()\n"
+        "print((psutil.Process().memory_info().rss - before) >> 20)\n"
+    )
+    assert int(done.stdout) < 8
