@@ -87,13 +87,11 @@ class SearchResult:
             start = "Records are delivered"
         else:
             start = "Otherwise complete" if self.omissions else "Complete"
-        retained = "" if self.last.trail_start is None else ", as far back as the trail goes"
         if self.end_time is not None and self.end_time < until:
+            retained = "" if self.last.trail_start is None else ", as far back as the trail goes"
             return f"{start} for the whole period{retained}."
-        return (
-            f"{start} until {datetime.fromtimestamp(until, UTC):%Y-%m-%d %H:%M:%S} UTC{retained}. "
-            f"Later calls may be missing: node {self.last.slowest_node} has confirmed no later delivery."
-        )
+        # Some node is always the slowest. One that is overdue is named among the omissions.
+        return f"{start} until {datetime.fromtimestamp(until, UTC):%Y-%m-%d %H:%M:%S} UTC."
 
 
 async def search_trail(
