@@ -15,13 +15,13 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
-from keycluster.client.errors import KeyclusterError
+from keycluster.client.errors import AccessDeniedException, KeyclusterError
 from keycluster.console import pages
 from keycluster.console.failures import SESSION_ENDED, Failure, failure_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, parse_fields, read_form
 from keycluster.console.login import Login
-from keycluster.console.page import Handler, Page, PageRoute, Section
+from keycluster.console.page import ANY_SCOPE, Handler, Page, PageRoute, Section
 from keycluster.console.regions import ROUTE_PREFIX, without_region
 from keycluster.console.review_jobs import ReviewJobs
 from keycluster.console.security import SecurityMiddleware, tokens_match
@@ -56,16 +56,16 @@ def build_app(settings: Settings, sessions: Sessions, login: Login, reviews: Rev
         key=lambda route: ["{" in segment for segment in route.path.split("/")],
     )
     page_routes += [
-        PageRoute("POST", "/logout", login.log_out),
-        PageRoute("POST", "/region", login.switch_region),
-        PageRoute("GET", "/{path:path}", _no_such_page),
+        PageRoute("POST", "/logout", login.log_out, scopes=ANY_SCOPE),
+        PageRoute("POST", "/region", login.switch_region, scopes=ANY_SCOPE),
+        PageRoute("GET", "/{path:path}", _no_such_page, scopes=ANY_SCOPE),
     ]
     routes = [
         Route("/static/{name}", _static),
         *login.routes(),
         Route(ROUTE_PREFIX, _to_overview),
         *(
-            Route(prefix + each.path, partial(dispatcher.dispatch, each.handler), methods=[each.method])
+            Route(prefix + each.path, partial(dispatcher.dispatch, each), methods=[each.method])
             for prefix in (ROUTE_PREFIX, "")
             for each in page_routes
         ),
@@ -103,7 +103,8 @@ class Dispatcher:
         self._sessions = sessions
         self._navigation = navigation
 
-    async def dispatch(self, handler: Handler, request: Request) -> Response:
+    async def dispatch(self, route: PageRoute, request: Request) -> Response:
+        handler = route.handler
         token = request.cookies.get(self._settings.cookie_name("session"), "")
         region = request.path_params.get("region")
         if region is not None and region not in self._regions:
@@ -112,7 +113,11 @@ class Dispatcher:
             return _to_login(
                 request, region, has_ended=bool(token) and not self._sessions.find(token, is_activity=False)
             )
-        page = Page(request, session, self._settings, self._navigation)
+        navigation = [section for section in self._navigation if section.is_for(session.caller)]
+        page = Page(request, session, self._settings, navigation)
+        if not route.is_for(session.caller):
+            denial = AccessDeniedException(f"An access key with the scope {session.caller.scope} can't use this page.")
+            return _error_page(page, failure_of(denial))
         failure = TOO_SLOW
         try:
             with trio.move_on_after(REQUEST_S_MAX):

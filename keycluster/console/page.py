@@ -31,6 +31,8 @@ from keycluster.console.templating import templates
 Handler = Callable[["Page"], Awaitable[Response]]
 H = TypeVar("H", bound=Handler)
 
+ANY_SCOPE = ("read", "backup", "daily")
+
 
 @dataclass(frozen=True, slots=True)
 class PageRoute:
@@ -38,6 +40,11 @@ class PageRoute:
     path: str
     handler: Handler
     is_change: bool = False
+    scopes: tuple[str, ...] = ()
+    """The limited scopes of operators' keys that can use it. They allow no call in an account."""
+
+    def is_for(self, caller: Caller) -> bool:
+        return not caller.scope or caller.scope in self.scopes
 
 
 @dataclass(slots=True)
@@ -52,16 +59,19 @@ class Section:
     order: int = 100
     routes: list[PageRoute] = field(default_factory=list)
 
-    def get(self, path: str) -> Callable[[H], H]:
-        return self._route("GET", path)
+    def is_for(self, caller: Caller) -> bool:
+        return any(route.is_for(caller) for route in self.routes)
+
+    def get(self, path: str, *, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
+        return self._route("GET", path, scopes)
 
     def post(self, path: str) -> Callable[[H], H]:
         """Registers a handler that changes nothing, but whose input must stay out of URLs."""
         return self._route("POST", path)
 
-    def _route(self, method: str, path: str) -> Callable[[H], H]:
+    def _route(self, method: str, path: str, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
         def register(handler: H) -> H:
-            self.routes.append(PageRoute(method, path, handler))
+            self.routes.append(PageRoute(method, path, handler, scopes=scopes))
             return handler
 
         return register

@@ -41,6 +41,8 @@ class Caller:
 
     arn: str
     account: str
+    scope: str = ""
+    """The limited scope of an operator's key, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +90,23 @@ async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller
             await client.node_status()
         except errors.KeyclusterError:
             raise error from None
-        return Caller(credentials.access_key_id, account=""), OUTAGE_SESSION_S if error.retryable else math.inf
+        own = credentials.access_key_id
+        if error.retryable:
+            return Caller(own, account=""), OUTAGE_SESSION_S
+        return Caller(own, account="", scope=await _limited_scope(client, own)), math.inf
     return Caller(identity.arn, identity.account), math.inf
+
+
+async def _limited_scope(client: KeyClient, access_key_id: str) -> str:
+    """Returns "" if the region doesn't tell. That only shows pages in vain: the region authorises every call."""
+    try:
+        listed = await client.list_access_keys(marker=access_key_id[:-1])  # The page begins just before this key.
+    except errors.AccessDeniedException:
+        return "backup"  # The only scope that allows NodeStatus, but not this call.
+    except errors.KeyclusterError:
+        return ""
+    scope = next((key.scope for key in listed.access_keys if key.access_key_id == access_key_id), None)
+    return scope if scope and scope != "all" else ""
 
 
 _Key = tuple[bytes, str]

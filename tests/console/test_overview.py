@@ -4,6 +4,7 @@ import pytest
 
 from keycluster import Credentials
 from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus
+from keycluster.console.app import sections
 from keycluster.console.templating import templates
 from keycluster.health.catalogue import problems
 from keycluster.health.region import assess
@@ -61,3 +62,15 @@ def test_only_operators_see_the_nodes(site):
         assert "shown to operators" in browser.get("/").text
         assert browser.fragment("/overview/region").status == 403
     assert "You may not list them" in browser.fragment("/overview/account").text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scope", "usable"), [("read", {"/"}), ("backup", {"/"}), ("daily", {"/", "/audit"})])
+def test_a_limited_scope_gets_only_the_pages_that_it_can_use(site, scope, usable):
+    key = site.operator.client.create_scoped_access_key(account=site.operator.id, scope=scope)
+    browser = site.log_in(Credentials(key.access_key_id, key.secret_access_key))
+    [navigation] = browser.get("/").dom.all(aria_label="Main")
+    for section in filter(lambda one: one.icon, sections()):
+        assert (section.title in navigation.text) == (section.path in usable)
+        assert browser.get(section.path).status == (200 if section.path in usable else 403)
+    assert f"the scope {scope} can't use this page" in browser.get("/keys/new").text

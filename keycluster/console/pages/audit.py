@@ -25,6 +25,8 @@ from keycluster.console.pages.identity_explain import holder_url
 from keycluster.console.trail import PLACE, find_event, node_of, pace, search_for
 
 SECTION = Section("Audit", "/audit", icon="audit", order=40)
+SEARCH_SCOPES = ("daily",)
+"""A daily key's search finds the region's custody changes."""
 
 FILTERS: Final = ("key", "principal", "resource", "operation", "result", "from", "to", "console", "view")
 RESULTS: Final = {"": "Any", "success": "Success", "error": "Any error", "AccessDenied": "Access denied"}
@@ -128,7 +130,7 @@ def _second(text: str, label: str, *, is_end: bool) -> float | None:
     raise BadInput(f"{label} must be a time in UTC, such as 2026-12-20T04:00.")
 
 
-@SECTION.get("/audit")
+@SECTION.get("/audit", scopes=SEARCH_SCOPES)
 async def events(page: Page) -> Response:
     texts = {name: page.query.text(name) for name in FILTERS}
     outcome = await attempt(_events(page))
@@ -137,7 +139,7 @@ async def events(page: Page) -> Response:
     return page.render("audit/index.html", failure=outcome.failure, texts=texts, results=results, **values)
 
 
-@SECTION.get("/audit/more")
+@SECTION.get("/audit/more", scopes=SEARCH_SCOPES)
 async def more_events(page: Page) -> Response:
     """Continues a search whose page ended without a match."""
     return page.render("audit/events.html", **await _events(page))
@@ -169,7 +171,7 @@ def _subjects(event: TrailEvent) -> list[tuple[str, str]]:
     return list(subjects.items())
 
 
-@SECTION.get("/audit/callers")
+@SECTION.get("/audit/callers", scopes=SEARCH_SCOPES)
 async def callers(page: Page) -> Response:
     search = Search.of(page.query)
     result = await search_for(page, replace(search.request, group_by_caller=True), seconds=CALLERS_S)
@@ -179,7 +181,7 @@ async def callers(page: Page) -> Response:
     )
 
 
-@SECTION.get("/audit/timeline")
+@SECTION.get("/audit/timeline", scopes=SEARCH_SCOPES)
 async def timeline(page: Page) -> Response:
     search = Search.of(page.query)
     end = time.time() if search.end is None else search.end
@@ -207,7 +209,7 @@ async def timeline(page: Page) -> Response:
     )
 
 
-@SECTION.get("/audit/export")
+@SECTION.get("/audit/export", scopes=SEARCH_SCOPES)
 async def export(page: Page) -> Response:
     """Downloads the newest matches, or the callers' totals. The file's name says what is missing."""
     kind, search = page.query.choice("format", ("csv", "json"), "csv"), Search.of(page.query)
@@ -264,7 +266,7 @@ def _caller_rows(result: SearchResult) -> list[Sequence[object]]:
     ]
 
 
-@SECTION.get("/audit/events/{event_id}")
+@SECTION.get("/audit/events/{event_id}", scopes=SEARCH_SCOPES)
 async def record(page: Page) -> Response:
     event = await find_event(page)
     minute = timestamp(event.event_time, FIELD_TIME)

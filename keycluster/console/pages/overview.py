@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from keycluster.client.errors import AccessDeniedException
 from keycluster.console.failures import attempt_all
-from keycluster.console.page import Page, Section
+from keycluster.console.page import ANY_SCOPE, Page, Section
 from keycluster.console.region_health import region_health
 from keycluster.health.catalogue import problems
 
@@ -16,7 +16,7 @@ SECTION = Section("Overview", "/", icon="overview", order=10)
 COUNTED_MAX: Final = 100
 
 
-@SECTION.get("/")
+@SECTION.get("/", scopes=ANY_SCOPE)
 async def overview(page: Page) -> Response:
     health = None
     # A user or a role is never an operator. Asking anyway would put a denial into the audit trail at each visit.
@@ -26,7 +26,7 @@ async def overview(page: Page) -> Response:
     return page.render("overview/index.html", health=health, problems=[] if health is None else problems(health))
 
 
-@SECTION.get("/overview/region")
+@SECTION.get("/overview/region", scopes=ANY_SCOPE)
 async def region(page: Page) -> Response:
     health = await region_health(page.client)
     return page.render("overview/region.html", health=health, problems=problems(health))

@@ -36,6 +36,7 @@ def test_matrix_preview_and_save(site, tab):
     expect(page.get_by_role("row", name="333333333333").first.get_by_role("link", name="Role")).to_be_visible()
     expect(page.get_by_role("group", name="May be able to give themselves access")).to_contain_text("user/key-admin")
     tab.check("access-matrix")
+    tab.check_first_screen("access-matrix", "Access matrix")
     page.get_by_role("link", name="Deny", exact=True).first.click()
     expect(page.locator("#statement-2")).to_be_in_viewport()
     text = json.dumps(json.loads(policy(root, statements[3], allow("kms:GenerateDataKey", "*"))), indent=2)

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from keycluster import errors
+from keycluster import Credentials, errors
 from tests.support.console.chromium import WAIT_MS_MAX, Tab
 from tests.support.console.site import console_site
 from tests.support.identity_machine import trust_policy
@@ -69,6 +69,21 @@ def test_find_who_used_a_key_and_who_still_can(site, tab):
         page.goto(path)
         expect(page.get_by_role("main")).to_contain_text(text)
         tab.check(name)
+        if table := {"access-sessions": "Access matrix", "audit-callers": "Callers", "audit-origins": "Events"}.get(
+            name
+        ):
+            tab.check_first_screen(name, table)
     page.get_by_title("Show the full record").first.click()
     expect(page.get_by_text("Session started by")).to_be_visible()
     tab.check("audit-record-origin")
+    page.goto("/audit")
+    tab.check_first_screen("audit-all", "Events")
+
+
+def test_a_daily_key_finds_custody_changes(site, tab):
+    key = site.operator.client.create_scoped_access_key(account=site.operator.id, scope="daily")
+    delivered(site.operator.client, site.operator.client, operation="CreateScopedAccessKey")
+    page = tab.log_in(Credentials(key.access_key_id, key.secret_access_key))
+    page.get_by_role("link", name="Audit").click()
+    expect(page.get_by_role("main")).to_contain_text("CreateScopedAccessKey")
+    tab.check("audit-daily")

@@ -10,6 +10,7 @@ from tests.support.programs import INSTALLED
 
 AXE = INSTALLED.parent / "node_modules" / "axe-core" / "axe.min.js"
 WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 400, "height": 800}
+LAPTOP = {"width": 1360, "height": 900}
 WAIT_MS_MAX = 60_000
 ARGUMENTS = [
     "--disable-background-networking",
@@ -64,6 +65,16 @@ class Tab:
         page.set_viewport_size(WIDE)
         assert width <= NARROW["width"], f"{page.url} is {width} px wide"
         assert not self.problems
+
+    def check_first_screen(self, name: str, table: str) -> None:
+        """Asserts that a laptop shows all columns of this table, and its first row, without scrolling."""
+        self.page.set_viewport_size(LAPTOP)
+        group = self.page.get_by_role("group", name=table, exact=True)
+        row = group.locator("tbody tr").first.bounding_box()
+        self._screenshot(name, "laptop")
+        assert group.evaluate("element => element.scrollWidth - element.clientWidth") == 0
+        assert row["y"] + row["height"] <= LAPTOP["height"]
+        self.page.set_viewport_size(WIDE)
 
     def _screenshot(self, name: str, variant: str) -> None:
         if name and (directory := os.environ.get("KEYCLUSTER_SCREENSHOTS")):
