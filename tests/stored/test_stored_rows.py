@@ -29,7 +29,7 @@ from keycluster.cluster.schema.keys.last_use import KeyUseRecord
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.multi_region import comparisons, links
 from keycluster.cluster.schema.records import EMPTY_ROW, Record, Table, decode_record, encode_record
-from keycluster.cluster.schema.region import backups, custody, rotation
+from keycluster.cluster.schema.region import backups, custody, rotation, settings
 from keycluster.cluster.schema.region.archive import ArchiveRecord
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.clock import ClockRecord
@@ -112,6 +112,13 @@ OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
     "hsm-rotated": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-rotating": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-automatic": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
+    "standby": {
+        Table.ARCHIVE: ArchiveRecord,
+        Table.SETTINGS: settings.SettingsRecord,
+        Table.FORMER_RECOVERY_KEYS: backups.FormerRecoveryKey,
+        Table.QUORUM: custody.QuorumRecord,
+        Table.APPROVAL_REQUESTS: custody.ApprovalRequestRecord,
+    },
 }
 """The other kinds of recordings, and the tables for which they exist."""
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have only a key.
