@@ -165,7 +165,9 @@ class Node:
     def _wire_settings(self, seals: SealMonitor, variables: NodeVariables, environment: Environment) -> list[ActorSpec]:
         inspector = Inspector(self.config, seals.config_file, variables)
         self._self_test = SelfTest(
-            inspector, [seals.refresh, self._certificate.reload, self._test_delivery, self._test_archive]
+            inspector,
+            [seals.refresh, self._certificate.reload, self._test_delivery, self._test_archive],
+            self.member.peers.test_dials,
         )
         recorder = SettingsRecorder(self.config, environment.bucket_variables, self.member.consensus)
         actors = [ActorSpec("shared settings", recorder.run, OnFailure.RESTART)]
@@ -329,6 +331,8 @@ class Node:
             awaits_confirmation=region is not None and bool(region.held_before),
             inspection=inspection,
             is_testing=test is not None and test.is_testing,
+            peer_dials=None if test is None else test.peer_dials,
+            log_sync_seconds=self.member.driver.sync_times.median_s,
         )
 
     def _bugs(self) -> int:

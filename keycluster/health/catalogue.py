@@ -7,7 +7,7 @@ from typing import Final
 
 from keycluster.client.command_lines import cli
 from keycluster.health.checks import availability, connections, machines, protection
-from keycluster.health.findings import Finding, Severity
+from keycluster.health.findings import Finding, Severity, too_old
 from keycluster.health.region import NodeHealth, RegionHealth
 
 
@@ -31,6 +31,9 @@ class Advice:
     severity: Severity
     remedy: str
     command: str = ""
+    page: str = ""
+    kinds: Mapping[str, "Advice"] = field(default_factory=dict)
+    """Replaces this advice for the warnings of these kinds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +52,8 @@ class Check:
     """Kinds of findings that some sound sites always have, for `doctor --ignore CHECK:TOPIC`."""
 
 
-def _warning(remedy: str, *command: str) -> Advice:
-    return Advice(Severity.WARNING, remedy, cli(*command) if command else "")
+def _warning(remedy: str, *command: str, page: str = "") -> Advice:
+    return Advice(Severity.WARNING, remedy, cli(*command) if command else "", page)
 
 
 def _critical(remedy: str, *command: str) -> Advice:
@@ -59,6 +62,22 @@ def _critical(remedy: str, *command: str) -> Advice:
 
 OTHER: Final = "other"
 """Stands for every subject that no check names, such as those of an older or a newer release."""
+
+_FOLLOW_NODE: Final = _warning("Follow the node's advice. Its log has the details.")
+_ARCHIVE_KINDS: Final = {
+    "fork": _warning("Acknowledge it only once no lost key or revocation is left.", page=availability.ROLLBACK_PAGE),
+    "settings": _warning("Give all nodes the same [archive] settings, and restart one at a time."),
+    "version": _warning("Back up by hand until the upgrade is finished.", "backup", "create", "FILE"),
+    "recovery-key": _warning("Create one, and hand out its shares.", "recovery-key", "create"),
+    "store": _warning("Repair the store, or the node's access to it. Archiving resumes by itself."),
+    "lag": _warning("Restore the quorum if it is lost. Otherwise the store, or the network to it, is too slow."),
+    "repaired": _warning(
+        "Find what changed the store, such as a lifecycle rule. Then end this warning.",
+        "region",
+        "archive",
+        "acknowledge",
+    ),
+}
 
 CHECKS: Final = (
     Check(
@@ -128,7 +147,7 @@ CHECKS: Final = (
         "operate/backups.md",
         Needs.SELF_TESTS,
         protection.backups,
-        {"archive": _warning("Give all nodes the same [archive] settings, and a store that they can write to.")},
+        {"archive": replace(_FOLLOW_NODE, kinds=_ARCHIVE_KINDS)},
         (
             *("NoRecoveryKey", "NoBackup", "BackupOld", "KeysUnprotected"),
             *("ArchiveLagging", "ArchiveFailing", "ArchiveNeedsOwnKey", "ArchiveSnapshotOverdue"),
@@ -165,6 +184,7 @@ CHECKS: Final = (
         {
             "clock": _warning(machines.FIX_CLOCK),
             "time": _critical("Check all voters' clocks before anything else.", "region", "confirm-time", "--dry-run"),
+            "time-corrected": Advice(Severity.ADVICE, ""),
             "destruction": _warning("Check the clocks, and see what waits.", "region", "confirm-time", "--dry-run"),
             "retention": _warning("Check the clocks, and then confirm them.", "region", "confirm-time", "--dry-run"),
         },
@@ -181,13 +201,17 @@ CHECKS: Final = (
     ),
     Check(
         "disks",
-        "Do the disks have free space?",
+        "Do the disks have free space, and keep up?",
         "operate/runbook.md#disk-full",
         Needs.CONDITIONS,
         machines.disks,
         {
             "disk": _critical(machines.FREE_SPACE),
             "room": _critical(machines.FREE_SPACE),
+            "sync": _warning(
+                "Repair or replace its disk. Meanwhile stop the node, if the other voters are a quorum without it.",
+                page="operate/monitoring.md#slow-disks",
+            ),
             "spool": _critical(f"Repair the disk if it fails. {machines.FREE_SPACE}"),
         },
         ("DiskFull",),
@@ -242,7 +266,10 @@ CHECKS: Final = (
         Needs.CONDITIONS,
         protection.custody,
         subjects={
-            "deletions": _warning("Confirm the restore or the time, once you have checked it."),
+            "deletions": _warning(
+                "Confirm the restore or the time, once you have checked it. After a rollback, restore the archive "
+                "instead, which has the lost writes."
+            ),
             "scrub": _warning("Find the program with fuser. Once it ends, the node erases the data."),
             "stores": _warning("Free some space or check the disk, as the node says."),
             "divergence": _critical("Start all voters. Then replace the node that stops."),
@@ -250,7 +277,7 @@ CHECKS: Final = (
             "void": _warning("Report the bug, and repeat what the failed calls should have done."),
             "apply": _critical("Start all voters, with one release."),
             "recovery": _critical("Shut one of the two regions down permanently."),
-            OTHER: _warning("Follow the node's advice. Its log has the details."),
+            OTHER: _FOLLOW_NODE,
         },
         alerts=("CommandVoid", "RevocationVoid", "Warns", "CustodyChanged"),
     ),
@@ -290,14 +317,21 @@ def problems(region: RegionHealth) -> list[tuple[Check, Finding]]:
 
 def _findings(check: Check, region: RegionHealth) -> Iterator[Finding]:
     if region.newest is None and check.needs is not Needs.NOTHING:
-        yield Finding(Severity.UNKNOWN, "no node responds", "See the check `quorum`.")
+        yield Finding(Severity.UNKNOWN, "no node gave its status", "See the check `quorum`.")
         return
     yield from check.find(region)
     for node in region.nodes:
         for warning in node.warnings:
             if advice := check.subjects.get(warning.about if warning.about in _SUBJECTS else OTHER):
+                advice = advice.kinds.get(warning.kind or "", advice)
                 yield Finding(
-                    advice.severity, warning.text, advice.remedy, advice.command, (node.id,), is_reported=True
+                    advice.severity,
+                    warning.text,
+                    advice.remedy,
+                    advice.command,
+                    (node.id,),
+                    is_reported=True,
+                    page=advice.page,
                 )
         if check.needs in (Needs.CONDITIONS, Needs.SELF_TESTS) or (check.needs is Needs.LEADER and node.is_leader):
             yield from _gap(node, check.needs)
@@ -307,9 +341,10 @@ def _findings(check: Check, region: RegionHealth) -> Iterator[Finding]:
 
 def _gap(node: NodeHealth, needs: Needs) -> Iterator[Finding]:
     if node.status is None:
-        problem, remedy = "the node doesn't respond", "See the check `nodes`."
+        problem, remedy = "the node gave no status", "See the check `nodes`."
     elif node.condition is None:
-        problem, remedy = "the node's release is too old to tell", "Finish the upgrade."
+        yield too_old(node.id)
+        return
     elif needs is Needs.SELF_TESTS and node.condition.is_testing:
         problem, remedy = "the node's self-test hasn't finished", "A seal or a bucket is slow. Raise --timeout."
     elif needs is Needs.SELF_TESTS and node.inspection is None:

@@ -33,6 +33,8 @@ class Finding:
     """Whether `problem` is a node's own warning, which includes its advice."""
     topic: str = ""
     """One of its check's `topics`, by which an operator can accept it without the check's other findings."""
+    page: str = ""
+    """The page of the manual that has the remedy, if it isn't the check's."""
 
     @property
     def rank(self) -> int:
@@ -46,6 +48,10 @@ class Finding:
             "remedy": self.remedy,
             "command": self.command or None,
         }
+
+
+def too_old(node: str) -> Finding:
+    return Finding(Severity.UNKNOWN, "the node's release is too old to tell", "Finish the upgrade.", nodes=(node,))
 
 
 def duration(seconds: float) -> str:

@@ -12,6 +12,7 @@ from keycluster.cluster.wire.admin import (
     NodeStatusResponse,
     NodeWarning,
 )
+from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION, NOT_READY
 
 UNKNOWN_SUBJECT: Final = ""
 """The subject of the warnings from a release that doesn't report subjects."""
@@ -55,6 +56,11 @@ class NodeHealth:
     @property
     def is_sealed(self) -> bool:
         return self.trouble == SEALED
+
+    @property
+    def awaits_confirmation(self) -> bool:
+        """Whether the node refused the access key because its region was rolled back or restored."""
+        return NOT_READY in self.trouble or AWAITS_CONFIRMATION in self.trouble
 
     @property
     def release(self) -> str | None:
@@ -108,6 +114,8 @@ class RegionHealth:
     own_clock_offset_s: float | None = None
     """The observer's clock minus cluster time, if it was measured."""
     ca_file: CaFile | None = None
+    is_self_tested: bool = False
+    """Whether the observer has just requested self-tests. Otherwise the nodes' `peer_dials` may be outdated."""
 
     @property
     def voters(self) -> list[NodeHealth]:

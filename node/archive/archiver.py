@@ -3,6 +3,7 @@
 It applies the archive's settings, schedules snapshots, integrity checks and pruning, and reports the status.
 """
 
+from collections.abc import Sequence
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -14,9 +15,17 @@ from keycluster.cluster import features
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Environment, ObjectStoreFailed
+from keycluster.cluster.raft.messages import Entry, EntryKind
+from keycluster.cluster.schema.commands import STAMP_BYTES, tag_of
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.archive import ArchiveChain, ArchiveRecord, ConfigureArchive, load_archive
+from keycluster.cluster.schema.region.archive import (
+    AcknowledgeFork,
+    ArchiveChain,
+    ArchiveRecord,
+    ConfigureArchive,
+    load_archive,
+)
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.clock import applied_time, load_clock
 from keycluster.cluster.schema.region.records import load_region, region_version
@@ -115,6 +124,7 @@ class Archiver:
         consensus.subscribe(self._watcher)
         consensus.subscribe(self._segments)
         consensus.watch_entries(self._segments.note_applied)
+        consensus.watch_entries(self._note_acknowledgement)
         self._failure: str | None = None
         self._repaired: tuple[ChainFault, float] | None = None
         self._repair_backoff = Backoff(first_s=RETRY_S, longest_s=CHECK_EVERY_S)
@@ -164,6 +174,12 @@ class Archiver:
             self._checked, self._requested_at = trio.Event(), trio.current_time()
         self._watcher.ring()
         await self._checked.wait()
+
+    def _note_acknowledgement(self, entries: Sequence[Entry]) -> None:
+        """Only the node that repaired the archive warns of that, and the operator may have called another."""
+        tags = (tag_of(entry.payload[STAMP_BYTES:]) for entry in entries if entry.kind is EntryKind.COMMAND)
+        if self._repaired is not None and AcknowledgeFork.__struct_config__.tag in tags:
+            self._repaired = None
 
     def _check_soon(self) -> None:
         self._check_at = -inf

@@ -10,7 +10,7 @@ from keycluster.cluster.schema.region.archive import ArchiveRecord, load_archive
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire.admin import WAITING_COUNTED_MAX, ArchiveStatus
+from keycluster.cluster.wire.admin import WAITING_COUNTED_MAX, ArchiveStatus, NodeWarning
 from keycluster.node.archive.names import timeline_prefix
 from keycluster.node.config import ArchiveConfig
 
@@ -66,38 +66,57 @@ def archive_status(state: StateReader, condition: ArchiverCondition | None) -> A
     )
 
 
-def archive_warnings(state: StateReader, condition: ArchiverCondition | None) -> Iterator[str]:
+def archive_warnings(state: StateReader, condition: ArchiverCondition | None) -> Iterator[NodeWarning]:
+    return (NodeWarning(about="archive", kind=kind, text=text) for kind, text in _problems(state, condition))
+
+
+def _problems(state: StateReader, condition: ArchiverCondition | None) -> Iterator[tuple[str, str]]:
     archive, region = load_archive(state), load_region(state)
     if region is not None and region.contested_timeline:
         yield (
-            f"the archive's timeline {region.contested_timeline} has writes that this region lacks: it was rolled "
-            "back or recovered, or a copy has run. Unless that was a drill, repeat lost revocations, and look for lost "
-            "keys with `keycluster key take-back`. Then run `keycluster region archive acknowledge`"
+            "fork",
+            (
+                f"the archive's timeline {region.contested_timeline} has writes that this region lacks: it was rolled "
+                "back or recovered, or a copy has run. Unless that was a drill, repeat lost revocations, and look for "
+                "lost keys with `keycluster key take-back`. Then run `keycluster region archive acknowledge`"
+            ),
         )
     if condition is None:
         if archive is not None:
             yield (
-                f"the region archives to {archive.place}, but this node has no [archive] setting: add it, or remove it "
-                "everywhere and run `keycluster region archive stop`"
+                "settings",
+                (
+                    f"the region archives to {archive.place}, but this node has no [archive] setting: add it, or "
+                    "remove it everywhere and run `keycluster region archive stop`"
+                ),
             )
         return
     config = condition.config
     if region_version(state) < features.ARCHIVE.since:
         yield (
-            f"the archive begins only with region version {features.ARCHIVE.since}: "
-            "upgrade all nodes, without hold_version"
+            "version",
+            (
+                f"the archive begins only with region version {features.ARCHIVE.since}: "
+                "upgrade all nodes, without hold_version"
+            ),
         )
     elif archive is not None and not has_settings(archive, config):
         settings = f"{archive.place}, {'strict' if archive.is_strict else 'not strict'}, {archive.keep_days} days"
-        yield f"this node's [archive] settings differ from the region's ({settings}): the leader's apply"
+        yield "settings", f"this node's [archive] settings differ from the region's ({settings}): the leader's apply"
     elif load_recovery_key(state) is None:
-        yield "the archive needs a recovery key, and rotations wait for it: run `keycluster recovery-key create`"
+        yield (
+            "recovery-key",
+            "the archive needs a recovery key, and rotations wait for it: run `keycluster recovery-key create`",
+        )
     elif condition.failure is not None:
-        yield f"this node can't archive to {config.objects}: {condition.failure}"
+        yield "store", f"this node can't archive to {config.objects}: {condition.failure}"
     elif condition.lag_s >= LAG_WARNED_S:
-        yield f"the archive in {config.objects} is behind: a disaster would lose the newest writes"
+        yield "lag", f"the archive in {config.objects} is behind: a disaster would lose the newest writes"
     if condition.repaired is not None:
         yield (
-            f"the archive began again with a snapshot, because {condition.repaired}: all nodes must see the same "
-            f"{config.objects}, and nothing else may modify it"
+            "repaired",
+            (
+                f"the archive began again with a snapshot, because {condition.repaired}: all nodes must see the same "
+                f"{config.objects}, and nothing else may modify it"
+            ),
         )

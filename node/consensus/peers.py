@@ -65,6 +65,7 @@ SEND_S_MAX = 5.0  # If sending one frame takes longer, the stream is closed and 
 NOT_TAKEN: Final = "sending to the peer timed out"
 TOO_OLD: Final = "the peer's release doesn't support the region's version"
 HELLO_S_MAX = 5.0
+TEST_DIAL_S_MAX = 20.0  # Includes the name lookup, which the network's own timeout doesn't.
 DIAL_AGAIN_FIRST_S = 0.03
 DIAL_AGAIN_LONGEST_S = 1.0
 LASTING_S = 1.0  # Only a stream that lasted longer resets the backoff, because handshakes are costly for both sides.
@@ -228,6 +229,29 @@ class Peers:
         known = {node: out.versions for node, out in self._outboxes.items() if out.connected and out.versions}
         return {**known, self._node: self._versions}
 
+    async def test_dials(self) -> dict[NodeId, str | None]:
+        """Opens and closes a new connection to each peer. Returns the reason for each failure, or None for a success.
+
+        Open streams prove nothing about the next start, because a stateful firewall exempts them from a new rule.
+        """
+        peers = self._directory.peers()
+        failures: dict[NodeId, str | None] = {node: f"dialling {peers[node].address} timed out" for node in peers}
+
+        async def test(peer: Peer) -> None:
+            try:
+                stream = await self._dial(peer)
+            except DialError as error:
+                failures[peer.node] = str(error)
+            else:
+                failures[peer.node] = None
+                await stream.aclose()  # After a `Hello`, the peer would close the stream that is in use.
+
+        with trio.move_on_after(TEST_DIAL_S_MAX):
+            async with trio.open_nursery() as nursery:
+                for peer in peers.values():
+                    nursery.start_soon(test, peer)
+        return failures
+
     def version_rose(self) -> None:
         """Closes the streams of peers whose release doesn't support the region's new version.
 
@@ -306,14 +330,17 @@ class Peers:
                 with trio.move_on_after(backoff.pause_s * (0.5 + self._jitter.random())):
                     await outbox.dial_now.wait()
 
-    async def _dial_and_send(self, outbox: _Outbox) -> bool:
-        """Runs one stream until it breaks. Returns whether it lasted longer than `LASTING_S`."""
-        stream = await self._network.dial_peer(
-            outbox.peer.address,
+    async def _dial(self, peer: Peer) -> ByteStream:
+        return await self._network.dial_peer(
+            peer.address,
             identity=present(self._identity),
             peer_ca=each_of(self._peer_ca),
-            expected_public_key=outbox.peer.identity_key,
+            expected_public_key=peer.identity_key,
         )
+
+    async def _dial_and_send(self, outbox: _Outbox) -> bool:
+        """Runs one stream until it breaks. Returns whether it lasted longer than `LASTING_S`."""
+        stream = await self._dial(outbox.peer)
         try:
             outbox.versions = await self._greet(stream, outbox.peer.node)
             greeted_at = trio.current_time()
@@ -416,7 +443,8 @@ class Peers:
         try:
             frames = FrameReader(stream)
             versions = await self._answer_hello(stream, peer.node, frames)
-            if self._peer_of(stream) is not None:  # It may have left or changed its key during the handshake.
+            # The peer may have left or changed its key during the handshake.
+            if versions is not None and self._peer_of(stream) is not None:
                 await self._listen_to(peer, versions, frames)
         except PeerProtocolError as error:
             log.warning("peer's stream closed", peer=peer.node, reason=str(error))
@@ -439,11 +467,15 @@ class Peers:
             await FrameReader(stream).read()
             await stream.send_all(encode_opening(Rejection(farewell)))
 
-    async def _answer_hello(self, stream: ByteStream, peer: NodeId, frames: FrameReader) -> Versions:
-        """Exchanges `Hello` messages on a stream that `peer` dialled. Returns the peer's supported versions."""
+    async def _answer_hello(self, stream: ByteStream, peer: NodeId, frames: FrameReader) -> Versions | None:
+        """Exchanges `Hello` messages on a stream that `peer` dialled.
+
+        Returns the peer's supported versions, or None if it closed the stream without a message, as `test_dials` does.
+        """
         body = None
         with trio.move_on_after(HELLO_S_MAX):
-            body = await frames.read()
+            if (body := await frames.read()) is None:
+                return None
         if body is None:
             raise PeerProtocolError("no hello")
         hello = self._decode_opening(body)

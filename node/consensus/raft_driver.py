@@ -50,6 +50,7 @@ from keycluster.node.consensus.scrubber import Scrubber
 from keycluster.node.consensus.snapshot_files import SnapshotFiles
 from keycluster.node.consensus.state_applier import ServerProcesses, StateApplier, Touched
 from keycluster.node.consensus.store_executor import StoreExecutor
+from keycluster.node.consensus.sync_times import SyncTimes
 from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER, Stores
 
 TICK_S_MAX = 0.35  # Upper bound on the tick interval, in case the replica ever requests its next tick too late.
@@ -148,6 +149,7 @@ class RaftDriver:
             stores.folder / STATE_FOLDER: self.state.scrub,
         }
         self.scrubber = Scrubber(scrubs, clock)
+        self.sync_times = SyncTimes()
         self._apply_entry = apply_entry
         self._send = send
         self._listener = listener
@@ -248,7 +250,9 @@ class RaftDriver:
             jobs = await self._writes.take_all()
             write = merge_writes(jobs)
             async with self._log_lock:
+                began = trio.current_time()
                 await self._work.run(partial(self._write, write))
+                self.sync_times.record(began=began)
             self._ticket_done = jobs[-1].ticket
             self._writes_moved.set()
             self._writes_moved = trio.Event()

@@ -240,6 +240,11 @@ METRICS: Final = (
     ),
     _one("disk_free_bytes", "Free space on the data directory's disk", lambda seen: seen.member.free_bytes),
     _one(
+        "log_sync_seconds",
+        "Median duration of the last 15 synced writes to the Raft log, within 10 minutes. 0 if there were none",
+        lambda seen: seen.member.driver.sync_times.median_s,
+    ),
+    _one(
         "store_verification_age_seconds",
         "Time since the start of the last verification that the log and the state passed. They are verified daily",
         lambda seen: seen.member.upkeep.verification_age_s,

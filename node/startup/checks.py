@@ -6,11 +6,10 @@
 | a starting node | refuses to start after an error of `check_variables`, and logs all others |
 | a running node's self-test | reports them to `status`, `doctor` and the alerts |
 
-Seals aren't in the list, because each caller really opens the node with them, in its own way.
+Seals aren't in the list, because each caller really opens the node with them, in its own way. Nor is the
+installed program, which only a running node has to try (`program.py`).
 """
 
-import os
-import sys
 from collections.abc import Iterator
 from typing import Final
 
@@ -22,14 +21,6 @@ from keycluster.node.startup.service import check_mounts, check_service
 from keycluster.node.startup.stores import check_stores
 from keycluster.node.startup.units import check_units
 from keycluster.node.startup.variables import check_environment_file, check_variables
-from keycluster.node.system.installation import installed_release
-
-
-def _check_program(start: NextStart) -> Iterator[Finding]:
-    """An upgrade of the operating system may replace the Python for which Keycluster was installed."""
-    running = os.readlink("/proc/self/exe").removesuffix(" (deleted)")
-    if installed_release() is None or not os.access(sys.executable, os.X_OK) or not os.path.exists(running):
-        yield Finding(f"Keycluster or its Python, {running}, is no longer installed: install it again")
 
 
 def _check_drop_ins(start: NextStart) -> Iterator[Finding]:
@@ -46,7 +37,6 @@ def _check_token(start: NextStart) -> Iterator[Finding]:
 
 
 CHECKS: Final = (
-    _check_program,
     check_service,
     _check_drop_ins,
     check_mounts,

@@ -1,7 +1,8 @@
 """Tests what a running node would otherwise notice only at its next start, or minutes from now.
 
 The start-up checks run at the start and then regularly, on the files' current content. `keycluster doctor` also has the
-seals, the archive and the delivery of audit records tested, so that it doesn't report the last scheduled attempt.
+installed program, the seals, the archive and the delivery of audit records tested, so that it doesn't report the last
+scheduled attempt. Only it has the peers dialled.
 
 No list of checks foresees every edit. So only the settings with which the node has started count as proven, and any
 others are reported as not checked.
@@ -18,14 +19,17 @@ import structlog
 import trio
 
 from keycluster.cluster.environment import Bucket
-from keycluster.cluster.wire.admin import NodeInspection
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.admin import NodeInspection, PeerDial
 from keycluster.node.config import NODE_TABLES, NodeConfig, load_config, write_config
 from keycluster.node.seals.command_files import plain_files
 from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup import systemd
 from keycluster.node.startup.checks import check_startup
+from keycluster.node.startup.clear_shares import remaining_shares
 from keycluster.node.startup.findings import Finding, NextStart, risk, skipped
+from keycluster.node.startup.program import try_program
 from keycluster.node.startup.service import boot_paths
 from keycluster.node.system.installation import installed_release
 from keycluster.node.system.mounts import require_mount
@@ -34,6 +38,7 @@ from keycluster.node.system.variables import RELOADED, NodeVariables, loses_addr
 
 INSPECT_EVERY_S: Final = 30.0
 INSPECT_S_MAX: Final = 10.0
+PROGRAM_EVERY_S: Final = 3_600.0
 TESTS_S_MAX: Final = 600.0
 PAUSE_S: Final = 1.0
 """The pause after a requested test. Even a read-only operator key can request one."""
@@ -44,10 +49,18 @@ log = structlog.get_logger(__name__)
 class SelfTest:
     """The actor that inspects the node, and runs the given tests on request."""
 
-    def __init__(self, inspector: "Inspector", tests: Sequence[Callable[[], Awaitable[object]]]) -> None:
+    def __init__(
+        self,
+        inspector: "Inspector",
+        tests: Sequence[Callable[[], Awaitable[object]]],
+        dial_peers: Callable[[], Awaitable[Mapping[NodeId, str | None]]],
+    ) -> None:
         """Each of `tests` leaves its result in the node's status."""
         self.inspection: NodeInspection | None = None
         """None before the first inspection, and while a file system hangs."""
+        self.peer_dials: tuple[PeerDial, ...] | None = None
+        self._dial_peers = dial_peers
+        self._program_finding: Finding | None = None
         self._inspector = inspector
         self._tests = tests
         self._requested = trio.Event()
@@ -64,7 +77,11 @@ class SelfTest:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
+        program_due = trio.current_time() + PROGRAM_EVERY_S
         while True:
+            if trio.current_time() >= program_due:
+                program_due = trio.current_time() + PROGRAM_EVERY_S
+                self._program_finding = await try_program()
             await self._inspect()
             with trio.move_on_after(INSPECT_EVERY_S):
                 await self._requested.wait()
@@ -78,16 +95,24 @@ class SelfTest:
             with trio.move_on_after(TESTS_S_MAX):
                 await self._inspector.variables.refresh()
                 async with trio.open_nursery() as nursery:
-                    for test in (self._inspect, *self._tests):
+                    for test in (self._test_start, self._test_peers, *self._tests):
                         nursery.start_soon(test)
         finally:
             self._is_running = False
+
+    async def _test_start(self) -> None:
+        self._program_finding = await try_program()
+        await self._inspect()
+
+    async def _test_peers(self) -> None:
+        failures = await self._dial_peers()
+        self.peer_dials = tuple(PeerDial(node_id=node, failure=failure) for node, failure in failures.items())
 
     async def _inspect(self) -> None:
         inspection = None
         with trio.move_on_after(INSPECT_S_MAX):
             inspection = await trio.to_thread.run_sync(
-                self._inspector.inspect, abandon_on_cancel=True, limiter=self._thread
+                self._inspector.inspect, self._program_finding, abandon_on_cancel=True, limiter=self._thread
             )
         known = self.inspection and self.inspection.config_error
         if inspection is not None and inspection.config_error not in (None, known):
@@ -111,12 +136,13 @@ class Inspector:
         )
         self._proven = self._settings(config, variables.at_start)
 
-    def inspect(self) -> NodeInspection | None:
+    def inspect(self, program_finding: Finding | None = None) -> NodeInspection | None:
         """Returns None if a path can't be examined."""
         running = self._running
         trail, archive = running.audit.objects or running.data, running.stores.get("archive")
         try:
             seals, findings = self._check()
+            findings += filter(None, [program_finding])
             return NodeInspection(
                 config_error="; ".join(one.text for one in findings if one.is_error or one.is_risk) or None,
                 start_unchecked=tuple(one.text for one in findings if one.is_skipped),
@@ -127,6 +153,7 @@ class Inspector:
                 ),
                 trail_on_machine=self._is_on_machine(trail),
                 archive_on_machine=self._is_on_machine(archive),
+                clear_shares=remaining_shares(self._start.config_file),
             )
         except OSError:
             return None

@@ -3,7 +3,7 @@
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from typing import TypeVar
@@ -106,9 +106,19 @@ class _WhenIdle:
 
 
 async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[trio.Process]) -> bytes:
+    return await run_program(module, _command(module), question, starting)
+
+
+async def run_program(
+    name: str,
+    command: Sequence[str],
+    question: bytes = b"",
+    starting: trio.TaskStatus[trio.Process] = trio.TASK_STATUS_IGNORED,
+) -> bytes:
+    """Runs a command with only `HELPER_VARIABLES`, and returns its output. Raises `HelperFailed`, with `name`."""
     try:
         done = await trio.run_process(
-            _command(module),
+            command,
             stdin=question,
             capture_stdout=True,
             capture_stderr=True,
@@ -118,10 +128,10 @@ async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[t
             env=_inherited(),
         )
     except OSError as error:
-        raise HelperFailed(f"{module} could not be started: {error.strerror}") from None
+        raise HelperFailed(f"{name} could not be started: {error.strerror}") from None
     if done.returncode != 0:
         last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise HelperFailed(f"{module} exited with status {done.returncode}: {last[:500]}")
+        raise HelperFailed(f"{name} exited with status {done.returncode}: {last[:500]}")
     return done.stdout
 
 

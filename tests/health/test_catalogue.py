@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from keycluster.cli.region.doctor import _is_ignored
 from keycluster.cli.tree import build_parser
 from keycluster.cluster.wire.admin import (
     ArchiveStatus,
@@ -13,7 +14,9 @@ from keycluster.cluster.wire.admin import (
     BackupExposure,
     DescribeRotationResponse,
     KeyStoreProtection,
+    NodeInspection,
     NodeWarning,
+    PeerDial,
     RegionLink,
     SealStatus,
 )
@@ -42,7 +45,8 @@ def rotation(**changes):
 def results(*statuses, **observed):
     """Returns the results that aren't ok."""
     health = replace(
-        assess({}, statuses), **{"address": AddressTest("https://a", 6), "rotation": rotation()} | observed
+        assess({}, statuses),
+        **{"address": AddressTest("https://a", 6), "rotation": rotation(), "is_self_tested": True} | observed,
     )
     return {result.check.name: result for result in run_checks(health) if result.outcome != "ok"}
 
@@ -87,7 +91,15 @@ def test_each_subject_that_a_node_reports_belongs_to_one_check():
     sources = [member_source, (ROOT / "node/operations/handlers/region/status.py").read_text().partition("return ")[0]]
     sources.append((ROOT / "node/run.py").read_text().partition("def _condition(")[2].partition("return ")[0])
     reported = {subject for source in sources for subject in re.findall(r'"([a-z-]+)"(?::|\] =)', source)}
-    assert sorted(subject for check in CHECKS for subject in check.subjects) == sorted({*reported, OTHER})
+    assert sorted(subject for check in CHECKS for subject in check.subjects) == sorted({*reported, "archive", OTHER})
+
+
+def test_each_kind_of_archive_warning_has_its_own_remedy():
+    """A release that reports no kind gets none of them."""
+    kinds = {None, *re.findall(r'yield \(?\s*"([a-z-]+)",', (ROOT / "node/archive/status.py").read_text())}
+    warnings = tuple(NodeWarning(about="archive", kind=kind, text="a text") for kind in kinds)
+    found = results(status("n1", condition=condition(warnings=warnings)), status("n2"), status("n3"))
+    assert len({finding.remedy for finding in found["backups"].findings}) == len(kinds) > 2
 
 
 def test_the_manual_has_each_check_with_its_question_alerts_and_page():
@@ -120,6 +132,32 @@ def test_an_older_release_passes_no_check_that_it_cannot_answer():
     }
     assert found["upgrade"].outcome == "warning"
     assert found["state"].findings[0].problem == "its own words"
+
+
+def test_release_0_5_0_passes_no_check_that_has_since_been_extended():
+    inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False)
+    older = condition(inspection=inspection, peer_dials=None, log_sync_seconds=None)
+    found = results(status("n1"), status("n2"), status("n3", condition=older))
+    assert {name: one.outcome for name, one in found.items()} == dict.fromkeys(("restart", "theft", "disks"), "unknown")
+
+
+def test_only_fresh_dials_count():
+    dials = (PeerDial(node_id="n2"), PeerDial(node_id="n3", failure="refused"))
+    statuses = status("n1", condition=condition(peer_dials=dials)), status("n2"), status("n3")
+    assert results(*statuses)["restart"].outcome == "warning"
+    assert results(*statuses, is_self_tested=False)["restart"].outcome == "unknown"
+
+
+def test_corrected_clocks_fail_no_check():
+    corrected = condition(warnings=(NodeWarning(about="time-corrected", text="set back"),))
+    assert results(*(status(name, condition=corrected) for name in NAMES)) == {}
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_accepting_hsm_keys_without_a_backup_doesnt_accept_lost_ones(lost):
+    store = KeyStoreProtection(custom_key_store_id="cks", keys_without_backup=2, keys_missing=lost)
+    result = results(*(status(name, backups=backups(key_stores=(store,))) for name in NAMES))["backups"]
+    assert _is_ignored(result, ["backups:hsm"]) == (not lost)
 
 
 def upgrade_result(*commits):
@@ -206,7 +244,8 @@ def test_a_ca_file_that_expires_before_the_region_s_ca(file_days, ca_days, sever
 
 @pytest.mark.slow
 def test_every_command_in_a_remedy_exists():
-    commands = {advice.command for check in CHECKS for advice in check.subjects.values()}
+    subjects = [advice for check in CHECKS for advice in check.subjects.values()]
+    commands = {one.command for advice in subjects for one in (advice, *advice.kinds.values())}
     for source in (ROOT / "keycluster/health/checks").glob("*.py"):
         calls = re.findall(r"\bcli\((.*?)\)", source.read_text())
         commands |= {"keycluster " + re.sub(r'[",]', "", call) for call in calls}

@@ -5,7 +5,9 @@ The faults that need many nodes are in integrations/test_doctor_faults.py.
 
 import errno
 import os
+import shutil
 import sys
+import time
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,14 +18,18 @@ import pytest
 import trio
 
 from keycluster.cluster.environment import Bucket
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.health.catalogue import CHECKS
 from keycluster.node.config import ArchiveConfig, AuditConfig, BalancingConfig, write_config
+from keycluster.node.consensus import sync_times
 from keycluster.node.issuers import fetcher
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.settings.addresses import split_address
 from keycluster.node.settings.listeners import MetricsConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.startup import program
+from keycluster.node.startup.program import LOAD_NODE
 from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.health.patient import SEAL_SCRIPT, Patient, WrongClock, patient_region
 from tests.support.issuer_server import DOCUMENT, issuer_server, response
@@ -68,9 +74,9 @@ def sealed_by(program, config):
     return replace(config, seal=SealConfig(SealKind.COMMAND, command=(str(program),)))
 
 
-async def forwarder(nursery, *targets):
-    """Starts a round-robin load balancer, and returns its address."""
-    turns = cycle(targets)
+async def forwarder(nursery, *targets, turns=None):
+    """Starts a round-robin load balancer, and returns its address. `turns` replaces the round robin."""
+    turns = turns or cycle(targets)
 
     async def copy(source, sink, scope):
         with suppress(trio.BrokenResourceError):
@@ -124,6 +130,9 @@ async def test_a_region_that_is_fit_for_production(tmp_path, s3, unseal, nursery
         await patient.region.stop("n2")
         results = {name: check["result"] for name, check in (await patient.checks()).items()}
         assert {results[name] for name in ("restart", "theft", "backups", "trail", "clocks", "disks")} == {"unknown"}
+        await patient.run("doctor", status=1)
+        assert len(patient.output.splitlines()) <= 35, patient.output
+        assert patient.output.count("doesn't respond") == 1
 
 
 async def test_one_voter_with_everything_on_its_data_disk(tmp_path):
@@ -157,6 +166,37 @@ async def test_restart(tmp_path, unseal):
         file.write_text((good := file.read_text()).replace("[peer]", "[peer]\nlissten = 1"))
         assert "lissten" in (await patient.finds("restart", "wouldn't start again"))["problem"]
         file.write_text(good)
+        await patient.passes("restart")
+
+
+async def test_a_library_that_no_longer_loads(tmp_path):
+    """All of the program's files are still there."""
+    (library := tmp_path / "cryptography.py").write_text("raise ImportError('built for another Python')")
+    async with patient_region(tmp_path) as patient:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(program, "LOAD_NODE", LOAD_NODE)
+            patch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+            await patient.finds("restart", "built for another Python")
+            library.unlink()
+            await patient.passes("restart")
+
+
+async def test_a_peer_port_that_only_keeps_its_open_connections(tmp_path, nursery):
+    """Testing new connections doesn't disturb the open ones."""
+    listen, closed = free_address(), free_address()
+    target = [listen]
+    relay = await forwarder(nursery, turns=iter(lambda: target[0], None))
+
+    def behind_relay(config):
+        peer = replace(config.peer, listen=listen, advertised=relay)
+        return replace(config, peer=peer) if config.node == "n1" else config
+
+    async with patient_region(tmp_path, azs="ab", adjust=behind_relay) as patient:
+        await patient.passes("restart")
+        target[0] = closed
+        assert (await patient.finds("restart", "a new connection to n1 fails"))["nodes"] == ["n0"]
+        await patient.passes("nodes")
+        target[0] = listen
         await patient.passes("restart")
 
 
@@ -211,7 +251,33 @@ async def test_an_emptied_archive_is_found_before_its_check_is_due(tmp_path, s3)
         await trio.sleep(1)  # The first scheduled check follows the snapshot.
         await trio.to_thread.run_sync(empty)
         findings = (await patient.checks())["backups"]["findings"]
-        assert any("the archive began again" in finding["problem"] for finding in findings)
+        [repaired] = [finding for finding in findings if "the archive began again" in finding["problem"]]
+        await patient.run(repaired["command"])
+        await patient.passes("backups")
+
+
+async def test_a_rolled_back_region_is_sent_to_its_archive(tmp_path):
+    archive = ArchiveConfig(tmp_path / "archive", strict=True)
+    async with patient_region(tmp_path, adjust=lambda config: replace(config, archive=archive)) as patient:
+        region, data = patient.region, patient.region.config("n0").data
+        await patient.run(f"recovery-key create --shares 1/1 --shares-to {tmp_path}/shares")
+        await patient.finds("backups", "own machine")
+        await region.until(lambda: load_archive(region.node("n0").member.consensus.view).chain)
+        await region.stop("n0")
+        shutil.copytree(data, tmp_path / "old")
+        await region.start("n0")
+        await patient.run("key create")
+        await patient.checks()  # The self-test archives a segment.
+        await region.stop("n0")
+        shutil.rmtree(data)
+        (tmp_path / "old").rename(data)
+        await region.start("n0")
+        await region.all_serve()
+        for command in ("doctor", "status"):
+            await patient.run(command, status=1)
+            assert "restore the archive" in patient.output
+            assert "failback.md#after-a-rollback" in patient.output
+            assert "majority-lost" not in patient.output
 
 
 async def test_trail(tmp_path, s3):
@@ -344,6 +410,23 @@ async def test_disks(tmp_path):
         assert "No space left on device" in patient.output.splitlines()[0]
         await patient.run("access-key list --timeout 0.3", status=1)  # Only the status needs no audit record.
         disk.free_bytes = 1 << 40
+        await patient.passes("disks")
+
+
+async def test_slow_syncs_name_their_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(sync_times, "SAMPLES_MAX", sync_times.SAMPLES_MIN)
+    async with patient_region(tmp_path) as patient, client_of(patient.region, "n0") as client:
+        driver = patient.region.node("n0").member.driver
+        write = driver._write
+        monkeypatch.setattr(driver, "_write", lambda batch: (time.sleep(sync_times.SLOW_S), write(batch)))
+        for _ in range(sync_times.SAMPLES_MIN):
+            await client.create_key()
+        assert (await patient.finds("disks", "the disk is slow"))["nodes"] == ["n0"]
+        await patient.run("status", status=None)
+        assert "n0: the disk is slow" in patient.errors
+        monkeypatch.setattr(driver, "_write", write)
+        for _ in range(sync_times.SAMPLES_MIN):
+            await client.create_key()
         await patient.passes("disks")
 
 

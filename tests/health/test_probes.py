@@ -1,13 +1,16 @@
 """The evidence from which `doctor` concludes that an address leads to a node, or that a disk reveals a seal."""
 
 import json
+import shutil
 
 import pytest
 
 from keycluster.cli.region.address_probe import _failure
 from keycluster.node.config import load_config
+from keycluster.node.startup.clear_shares import remaining_shares
 from keycluster.node.startup.self_test import Inspector
 from keycluster.node.system.variables import NodeVariables
+from tests.support.region.setup_machine import SetupMachine
 
 CONFIG = """
 region = "r"
@@ -55,3 +58,21 @@ def test_a_command_that_only_reads_files_on_the_data_disk(tmp_path, command, is_
         Inspector(load_config(file), file, NodeVariables({})).inspect().key_files_on_data_disk
         == (str(tmp_path / "secret"),) * is_found
     )
+
+
+@pytest.mark.slow
+def test_clear_shares_count_until_they_are_seen_to_be_gone(tmp_path):
+    machine, shares = SetupMachine(tmp_path / "machine"), tmp_path / "tmp/shares"
+    shares.parent.mkdir()
+    assert "unencrypted recovery shares" in machine.run(*machine.create, "--shares-to", str(shares), "--json")
+    inspector = Inspector(load_config(machine.config), machine.config, NodeVariables({}))
+    assert inspector.inspect().clear_shares == (str(shares),)
+    shutil.rmtree(shares)
+    assert remaining_shares(machine.config) == ()
+
+    # A node with a private /tmp sees another directory, whose emptiness proves nothing.
+    shares.parent.rename(tmp_path / "hidden")
+    shares.parent.mkdir()
+    assert remaining_shares(machine.config) == (str(shares),)
+    machine.run("setup", *machine.place)
+    assert remaining_shares(machine.config) == ()

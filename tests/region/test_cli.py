@@ -333,7 +333,7 @@ def test_status_tells_of_the_region(shell: Shell, region: DevRegion) -> None:
     assert node["applied_index"] > 0
     lines = shell.says("status").splitlines()
     assert lines[0] == "us-east-1 serves; n1 leads"
-    header, row = lines[-2:]  # Once the trail is signed, a line about that comes before these.
+    header, row = lines[1:3]
     assert header.startswith("REGION")
     assert "n1 (leader)" in row
 

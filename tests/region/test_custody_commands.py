@@ -80,5 +80,5 @@ def test_commands_wait_for_approval_and_stay_visible(tmp_path, request):
     machines.run("region", "quorum", "recover", *machines.config("n"), *officer_options(tmp_path, "cd"))
     machines.start("n")
     assert "is off" in approved("region", "quorum", "off", names="cd")[0]
-    assert re.search(r"SetQuorum \(2\): turn the quorum off", machines.run("status", *daily))
+    assert re.search(r"custody changes .* SetQuorum \(2\)", machines.run("status", *daily))
     assert re.search(r"(?s)IssueJoinToken.*a, b +encrypt backups.*RecoverQuorum", machines.run("region", "custody"))

@@ -37,7 +37,7 @@ def values(node: NodeEndpoint) -> dict[tuple[str, ...], float]:
 def test_a_node_names_its_commit(region: DevRegion) -> None:
     head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=Path(__file__).parent, text=True).strip()
     assert re.search(f'(?m)^keycluster_node_info.*commit="{head}(-dirty)?"', read(region.nodes()[0]))
-    assert re.search(f" {head[:8]}(-dirty)?$", region.operate("status").stdout)
+    assert re.search(f" {head[:8]}(-dirty)?$", region.operate("status").stdout, re.MULTILINE)
 
 
 async def test_nodes_tell_what_they_did_but_not_for_whom(region: DevRegion) -> None:

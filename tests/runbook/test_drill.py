@@ -39,3 +39,15 @@ def test_doctor_names_the_slip_or_the_site_survives(site, name):
         site.check_application()
         site.restore()
         site.check_application()
+
+
+@pytest.mark.parametrize("directory", ["/root/shares", "/tmp/shares"])
+def test_doctor_names_shares_that_the_nodes_sandbox_hides(site, directory):
+    """This slip is made during the installation, so it needs a region of its own."""
+    site.lose("abc")
+    machine, doctor = site.add("d"), "! keycluster doctor --endpoints region.json"
+    machine.run(f"keycluster setup --new-region other --az a --seal key-file --no-bucket --shares-to {directory}")
+    machine.run("keycluster setup")
+    assert f"recovery shares in {directory}" in machine.run(doctor)
+    machine.run(f"rm -r {directory}; keycluster setup")
+    assert "recovery shares in" not in machine.run(doctor)

@@ -142,6 +142,15 @@ class NodeWarning(Shape, frozen=True, kw_only=True):
     about: str
     """The subject, such as `clock` or `disk`. Later releases may add subjects."""
     text: str
+    kind: str | None = None
+    """Distinguishes warnings about one subject that need different remedies. Absent up to release 0.5.0."""
+
+
+class PeerDial(Shape, frozen=True, kw_only=True):
+    """The result of opening a new connection to another member's peer port."""
+
+    node_id: str
+    failure: str | None = None
 
 
 class NodeInspection(Shape, frozen=True, kw_only=True):
@@ -159,6 +168,8 @@ class NodeInspection(Shape, frozen=True, kw_only=True):
     trail_on_machine: bool
     """Whether the node delivers audit files to a directory that is on no network file system."""
     archive_on_machine: bool
+    clear_shares: tuple[str, ...] | None = None
+    """The directories in which `setup` has left unencrypted recovery shares. Absent up to release 0.5.0."""
 
 
 class NodeCondition(Shape, frozen=True, kw_only=True):
@@ -186,6 +197,11 @@ class NodeCondition(Shape, frozen=True, kw_only=True):
     """The Git commit of the node's code, followed by `-dirty` if it had uncommitted changes. Absent if unknown."""
     awaits_confirmation: bool = False
     """Whether the region was restored or rolled back, and is not ready for applications until ConfirmRestore."""
+    peer_dials: tuple[PeerDial, ...] | None = None
+    """From the last requested self-test, which also tried the installed program. Absent before the first one, and up to
+    release 0.5.0."""
+    log_sync_seconds: float | None = None
+    """The median duration of the latest writes to the Raft log, or 0 if none is recent. Absent up to release 0.5.0."""
 
 
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):

@@ -24,7 +24,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         verbs, "release", "use key material that isn't archived yet", _release, description=RELEASE_DESCRIPTION
     )
     region_command(verbs, "stop", "end the archive", _stop, description=STOP_DESCRIPTION)
-    region_command(verbs, "acknowledge", "end the warning about lost writes or a copy of the region", _acknowledge)
+    region_command(verbs, "acknowledge", "end the warnings about lost writes, a copy or a repair", _acknowledge)
 
 
 def _release(options: argparse.Namespace, output: Output) -> None:
@@ -43,4 +43,4 @@ def _stop(options: argparse.Namespace, output: Output) -> None:
 
 def _acknowledge(options: argparse.Namespace, output: Output) -> None:
     response = with_client(options, lambda client: client.acknowledge_fork(timeout=options.timeout))
-    output.result(response, lines=["acknowledged: the other timeline stays in the archive"])
+    output.result(response, lines=["acknowledged: any other timeline stays in the archive"])

@@ -5,6 +5,7 @@ import shutil
 import sys
 import textwrap
 import time
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -41,7 +42,7 @@ def doctor(options: argparse.Namespace, output: Output) -> int:
     ignored = [result for result in results if _is_ignored(result, options.ignore)]
     failing = [result for result in results if result.findings and result not in ignored]
     checks = [_check_json(result, is_ignored=result in ignored) for result in results]
-    lines = [line for result in results for line in _lines(result, is_ignored=result in ignored)]
+    lines = list(report_lines(results, ignored))
     lines += map(printable, ["", *_closing_lines(health), _summary(region.region, results, failing)])
     releases = {node.id: node.release for node in health.nodes}
     output.result({"region": region.region, "clean": not failing, "checks": checks, "releases": releases}, lines=lines)
@@ -52,6 +53,7 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
     """Collects the reports for all checks. Raises CommandFailed if every node rejects the access key."""
     reports = RegionReports(region)
     await reports.collect(min(seconds_max, STATUS_S_MAX))
+    await reports.wait_for_slow_nodes(seconds_max)
     if reports.is_refused:
         troubles = "; ".join(sorted({answer.trouble for answer in reports.answers.values()}))
         message = f"access key {region.credentials.access_key_id} is refused: {troubles}"
@@ -64,7 +66,7 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
     authority = None if isinstance(nodes, str) else nodes.authority
     ca_file = await trio.to_thread.run_sync(_read_ca_file, region.ca_file, authority) if authority else None
     await reports.test_address()
-    return replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s, ca_file=ca_file)
+    return replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s, ca_file=ca_file, is_self_tested=True)
 
 
 def _read_ca_file(path: str, authority: bytes) -> CaFile | None:
@@ -97,31 +99,56 @@ def _check_json(result: Result, *, is_ignored: bool) -> dict[str, Any]:
         "question": result.check.question,
         "result": result.outcome,
         "ignored": is_ignored,
-        "manual": f"docs/{result.check.page}",
+        "manual": f"docs/{next(iter(_pages(result)), result.check.page)}",
         "findings": [finding.as_json() for finding in result.findings],
         "advice": [finding.as_json() for finding in result.advice],
     }
 
 
-def _lines(result: Result, *, is_ignored: bool) -> Iterator[str]:
-    note = " (ignored)" if is_ignored and result.findings else ""
-    yield f"{_LABELS[result.outcome]:<{len(_INDENT)}}{result.check.name}: {result.check.question}{note}"
-    for finding in (*result.findings, *result.advice):
-        yield from _finding_lines(finding)
-        if finding.topic and finding in result.findings and not is_ignored:
-            yield f"{_INDENT}  to accept it: --ignore {result.check.name}:{finding.topic}"
-    if any(finding.severity is not Severity.UNKNOWN for finding in result.findings):
-        yield f"{_INDENT}  see: docs/{result.check.page}"
+def report_lines(results: Sequence[Result], ignored: Collection[Result]) -> Iterator[str]:
+    """Formats the checks. A cause that prevents several of them, such as a stopped node, comes once, at the end."""
+    gaps = Counter(one for result in results for one in result.findings if one.severity is Severity.UNKNOWN)
+    shared = [gap for gap, count in gaps.items() if count > 1]
+    for result in results:
+        own = [finding for finding in result.findings if finding not in shared]
+        if result.findings and not own:
+            continue
+        note = " (ignored)" if result in ignored and own else ""
+        yield f"{_LABELS[result.outcome]:<{len(_INDENT)}}{result.check.name}: {result.check.question}{note}"
+        yield from _finding_lines([*own, *result.advice], check=None if result in ignored else result.check.name)
+        yield from (f"{_INDENT}  see: docs/{page}" for page in _pages(result))
+
+    for gap in shared:
+        names = (one.check.name + " (ignored)" * (one in ignored) for one in results if gap in one.findings)
+        yield f"{_LABELS[gap.severity]:<{len(_INDENT)}}{', '.join(names)}"
+        yield from _wrapped(f"{_problem(gap)}. {gap.remedy}", "- ")
 
 
-def _finding_lines(finding: Finding) -> Iterator[str]:
-    nodes = f"{', '.join(finding.nodes)}: " if finding.nodes else ""
-    label = {Severity.UNKNOWN: "not checked: ", Severity.ADVICE: "advice: "}.get(finding.severity, "")
-    yield from _wrapped(f"{label}{nodes}{finding.problem}", "- ")
-    if finding.remedy:
-        yield from _wrapped(f"remedy: {finding.remedy}", "  ")
-    if finding.command:
-        yield f"{_INDENT}  $ {printable(finding.command)}"
+def _pages(result: Result) -> list[str]:
+    faults = (finding for finding in result.findings if finding.severity is not Severity.UNKNOWN)
+    return list(dict.fromkeys(finding.page or result.check.page for finding in faults))
+
+
+def _finding_lines(findings: Sequence[Finding], *, check: str | None) -> Iterator[str]:
+    """Gives each remedy once, below all of its findings. With `check`, it says how to accept their topic."""
+    groups: dict[tuple[str, str, str], list[Finding]] = {}
+    for finding in findings:
+        topic = "" if finding.severity is Severity.ADVICE else finding.topic
+        groups.setdefault((finding.remedy, finding.command, topic), []).append(finding)
+    for (remedy, command, topic), group in groups.items():
+        for finding in group:
+            label = {Severity.UNKNOWN: "not checked: ", Severity.ADVICE: "advice: "}.get(finding.severity, "")
+            yield from _wrapped(label + _problem(finding), "- ")
+        if remedy:
+            yield from _wrapped(f"remedy: {remedy}", "  ")
+        if command:
+            yield f"{_INDENT}  $ {printable(command)}"
+        if check and topic:
+            yield f"{_INDENT}  to accept it: --ignore {check}:{topic}"
+
+
+def _problem(finding: Finding) -> str:
+    return f"{', '.join(finding.nodes)}: {finding.problem}" if finding.nodes else finding.problem
 
 
 def _wrapped(text: str, bullet: str) -> list[str]:

@@ -23,6 +23,8 @@ from keycluster.health.region import SEALED, AddressTest, RegionHealth, assess
 T = TypeVar("T")
 
 STATUS_S_MAX: Final = 3.0
+SLOW_STATUS_S_MAX: Final = 10.0
+"""For a node that is known to run. Its login and its status each wait for a sync, which a slow disk delays."""
 POLL_S: Final = 0.25
 POLL_S_MAX: Final = 2.0
 
@@ -78,16 +80,24 @@ class RegionReports:
         ]
         await self._ask(others, seconds_max)
 
+    async def wait_for_slow_nodes(self, seconds_max: float) -> None:
+        """Asks again, and for longer, the silent nodes to which another node is connected."""
+        health = self.health
+        connected = {peer for _, condition in health.conditions() for peer in condition.peers_connected}
+        addresses = {one.node: one for one in (*map(_address_of, self.members.values()), *self.region.nodes)}
+        slow = [addresses[NodeId(node.id)] for node in health.nodes if node.status is None and node.id in connected]
+        await self._ask(slow, min(seconds_max, SLOW_STATUS_S_MAX))
+
     async def self_test(self, seconds_max: float) -> None:
         """Has the nodes that responded test themselves, and waits up to `seconds_max` for their results."""
         deadline, pause_s = anyio.current_time() + seconds_max, POLL_S
-        await self._ask(self._addresses(only_testing=False), min(seconds_max, STATUS_S_MAX), self_test=True)
+        await self._ask(self._addresses(only_testing=False), min(seconds_max, SLOW_STATUS_S_MAX), self_test=True)
         while (testing := self._addresses(only_testing=True)) and anyio.current_time() + pause_s < deadline:
             await anyio.sleep(pause_s)
-            await self._ask(testing, STATUS_S_MAX)
+            await self._ask(testing, SLOW_STATUS_S_MAX)
             pause_s = min(2 * pause_s, POLL_S_MAX)
         # Statuses from different moments would show a lag, or two leaders.
-        await self._ask(self._addresses(only_testing=False), STATUS_S_MAX)
+        await self._ask(self._addresses(only_testing=False), SLOW_STATUS_S_MAX)
 
     async def ask_region(self, call: Callable[[KeyClient], Awaitable[T]]) -> T | str:
         """Returns a serving node's response, or the reason why there is none."""

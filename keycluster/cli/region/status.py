@@ -22,7 +22,7 @@ from keycluster.cli.common.store_status import verified_line
 from keycluster.cli.region.node_reports import STATUS_S_MAX, NodeReport, RegionReports
 from keycluster.cluster.wire.admin import NodeStatusResponse, RegionLink
 from keycluster.health.catalogue import problems
-from keycluster.health.checks.availability import UNSEAL, restart_warning
+from keycluster.health.checks.availability import UNCONFIRMED, UNSEAL, restart_warning
 from keycluster.health.region import NodeHealth
 
 
@@ -54,12 +54,7 @@ class RegionView(RegionReports):
         if not self.serves and (sealed := self.health.sealed_text):
             return f"{name} does not serve: {sealed}. {UNSEAL}"
         if newest is None:
-            troubles = "; ".join(sorted({answer.trouble for answer in self.answers.values()})) or "the file names none"
-            if self.is_refused:
-                key = self.region.credentials.access_key_id
-                return f"{name}: {f'access key {key} is' if key else 'the credentials are'} refused: {troubles}"
-            responds = any(answer.responds for answer in self.answers.values())
-            return f"{name}: no node {'can give its status' if responds else 'responds'}: {troubles}"
+            return f"{name}: {self._why_no_status()}"
         if self.writes:
             parts = [f"{name} serves", f"{newest.leader} leads", *[*self._warnings_about("room").values()][:1]]
             if newest.condition is not None and newest.condition.awaits_confirmation:
@@ -75,6 +70,16 @@ class RegionView(RegionReports):
             return f"{name} does not serve: " + ("; ".join(map(": ".join, causes.items())) or majority)
         return f"{name} serves, but accepts no writes: there is no leader; {majority}"
 
+    def _why_no_status(self) -> str:
+        if any(node.awaits_confirmation for node in self.health.nodes):
+            return f"{UNCONFIRMED.problem}. {UNCONFIRMED.remedy} See docs/{UNCONFIRMED.page}"
+        troubles = "; ".join(sorted({answer.trouble for answer in self.answers.values()})) or "the file names none"
+        if self.is_refused:
+            key = self.region.credentials.access_key_id
+            return f"{f'access key {key} is' if key else 'the credentials are'} refused: {troubles}"
+        responds = any(answer.responds for answer in self.answers.values())
+        return f"no node {'can give its status' if responds else 'responds'}: {troubles}"
+
     def _warnings_about(self, *subjects: str) -> dict[str, str]:
         """Maps nodes to their warning about the first of these subjects that they have one for."""
         return {
@@ -88,9 +93,12 @@ class RegionView(RegionReports):
     def warnings(self) -> Iterator[str]:
         """Yields the nodes' own warnings, the checks' other findings, and one line for those about the set-up."""
         name, listed = self.region.region, {address.node for address in self.region.nodes}
-        for node, answer in self.answers.items():
+        reporters: dict[str, list[str]] = {}
+        for node, answer in sorted(self.answers.items()):
             for warning in () if answer.status is None else answer.status.warnings:
-                yield f"{node}: {warning}"
+                reporters.setdefault(warning, []).append(node)
+        for warning, nodes in reporters.items():
+            yield f"{', '.join(nodes)}: {warning}"
         for node in self.members:
             if node not in listed:
                 yield f"{node}: clients don't know this node: add it to the endpoints file"
@@ -170,25 +178,17 @@ def status(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         for view in views:
             print(printable(view.verdict()))
-            region = summary[view.region.region]
-            for line in filter(None, (region["restart_warning"], *untested_lines(region["nodes"]))):
-                print(printable(line))
-            if view.newest is not None and view.newest.audit_signed is not None:
-                print(f"its audit trail is signed up to {_minute(view.newest.audit_signed)}")
-            if view.newest is not None:
-                print(printable(verified_line({node["id"]: node["stores_verified"] for node in region["nodes"]})))
-            for line in backup_lines(view.newest) if view.newest is not None else ():
-                print(line)
-            for link in view.links:
-                print(link_line(link))
-            for line in _custody_lines(view.newest):
-                print(printable(line))
+            if restart := restart_warning(view.health):
+                print(printable(restart))
     output.table(
         ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES", "RELEASE"],
         [_row(name, region, node) for name, region in summary.items() for node in region["nodes"]],
         value={"regions": summary},
     )
     if not output.json:
+        for view in views:
+            if details := list(_detail_lines(view, summary[view.region.region]["nodes"])):
+                print(f"\n{printable(view.region.region)}:" if len(views) > 1 else "", *details, sep="\n", flush=True)
         for view in views:
             for warning in view.warnings():
                 print(f"warning: {printable(warning)}", file=sys.stderr)
@@ -198,13 +198,19 @@ def status(options: argparse.Namespace, output: Output) -> int:
     return 1 if failed else 0
 
 
-def _custody_lines(status: NodeStatusResponse | None) -> Iterator[str]:
-    if status is None or status.custody is None or not status.custody.changes:
+def _detail_lines(view: RegionView, nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    if (newest := view.newest) is None:
         return
-    yield "custody changes in the last 30 days, the newest of each kind (`keycluster region custody` has more):"
-    for kind in status.custody.changes:
-        newest, count = kind.changes[0], f"{'over ' if kind.has_more else ''}{kind.count}"
-        yield f"  {_minute(newest.time)}  {kind.event} ({count}): {newest.description}"
+    yield from map(printable, untested_lines(nodes))
+    if newest.audit_signed is not None:
+        yield f"its audit trail is signed up to {_minute(newest.audit_signed)}"
+    yield printable(verified_line({node["id"]: node["stores_verified"] for node in nodes}))
+    yield from backup_lines(newest)
+    yield from map(link_line, view.links)
+    if newest.custody is not None and (kinds := newest.custody.changes):
+        counts = ", ".join(f"{kind.event} ({'over ' if kind.has_more else ''}{kind.count})" for kind in kinds)
+        last = _minute(max(kind.changes[0].time for kind in kinds))
+        yield printable(f"custody changes in 30 days, the last at {last}: {counts}; see `keycluster region custody`")
 
 
 def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[str]:
@@ -212,6 +218,8 @@ def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[
         condition = "is no member"
     elif node["reachable"]:
         condition = "serves" if node["lease"] else "does not serve"
+    elif NodeHealth(node["id"], node["az"], trouble=node["trouble"] or "").awaits_confirmation:
+        condition = "refuses the key"
     else:
         condition = "sealed" if node["sealed"] else "does not answer"
     version = "-"

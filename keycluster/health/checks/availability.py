@@ -13,11 +13,21 @@ UNSEAL: Final = (
     "Make a seal available, such as the Tang server, or enter the passphrase. A sealed node keeps trying, and "
     "`systemctl status keycluster` or its log gives the reason."
 )
+ROLLBACK_PAGE: Final = "operate/failback.md#after-a-rollback"
+UNCONFIRMED: Final = Finding(
+    Severity.CRITICAL,
+    "the region was rolled back or restored, and refuses all older access keys",
+    "After a rollback, restore the archive, which has the lost writes: confirming the region would give them up. "
+    "After a restore, use the endpoints file that it wrote.",
+    page=ROLLBACK_PAGE,
+)
 
 
 def quorum(region: RegionHealth) -> Iterator[Finding]:
     voters, responding = len(region.voters), sum(node.status is not None for node in region.voters)
-    if region.sealed_text and region.leader is None and responding < region.quorum:
+    if any(node.awaits_confirmation for node in region.nodes):
+        yield UNCONFIRMED
+    elif region.sealed_text and region.leader is None and responding < region.quorum:
         yield Finding(Severity.CRITICAL, f"the region has no quorum: {region.sealed_text}", UNSEAL)
     elif region.newest is None:
         troubles = "; ".join(sorted({node.trouble for node in region.nodes} - {""}))
@@ -39,7 +49,10 @@ def quorum(region: RegionHealth) -> Iterator[Finding]:
     elif responding <= region.quorum and responding < voters:
         problem = f"one more failure would stop the region: {responding} of {voters} voters respond"
         yield Finding(
-            Severity.WARNING, problem, UNSEAL if region.sealed_text else "Restart or replace the missing voters."
+            Severity.WARNING,
+            problem,
+            UNSEAL if region.sealed_text else "Restart or replace the missing voters.",
+            page="operate/runbook.md#replace-a-machine",
         )
 
 
@@ -50,6 +63,9 @@ def nodes(region: RegionHealth) -> Iterator[Finding]:
         yield Finding(Severity.WARNING, f"a switchover is unfinished: it has yet to demote {demoted}", remedy)
     running = {node.id for node in region.nodes if node.status is not None}
     for node in region.nodes:
+        if node.awaits_confirmation:
+            yield Finding(Severity.UNKNOWN, "it refuses the access key", "See the check `quorum`.", nodes=(node.id,))
+            continue
         if node.is_sealed:
             yield Finding(Severity.WARNING, f"{node.id} is sealed", UNSEAL)
             continue
@@ -147,6 +163,7 @@ def restart(region: RegionHealth) -> Iterator[Finding]:
             Severity.CRITICAL, warning, "Keep all nodes running until a seal works on each.", is_reported=True
         )
     yield from _start_checks(region)
+    yield from _peer_dials(region)
     for node, status in region.statuses():
         if [seal.state for seal in status.seals] == ["ok"]:
             problem = f"it can start only while its one seal, {status.seals[0].name}, is available"
@@ -183,3 +200,23 @@ def _start_checks(region: RegionHealth) -> Iterator[Finding]:
             yield Finding(Severity.UNKNOWN, text, prove, nodes=(node.id,), topic="unchecked")
         for text in node.inspection.start_advice:
             yield Finding(Severity.ADVICE, text, "", nodes=(node.id,))
+
+
+def _peer_dials(region: RegionHealth) -> Iterator[Finding]:
+    """The check `nodes` reports the peers that don't respond at all."""
+    if not region.is_self_tested:
+        yield Finding(Severity.UNKNOWN, "whether the nodes could reconnect", "Run `keycluster doctor`.")
+        return
+    running = {node for node, _ in region.statuses()}
+    for node, condition in region.conditions():
+        if condition.is_testing:
+            continue
+        failures = {dial.node_id: dial.failure for dial in condition.peer_dials or ()}
+        if condition.peer_dials is None or running - {node, *failures}:
+            problem = "whether its installed program starts, and whether it could reconnect to all peers"
+            remedy = "Finish the upgrade. If a node has only just started, check again."
+            yield Finding(Severity.UNKNOWN, problem, remedy, nodes=(node,), topic="unchecked")
+        for peer in sorted(running):
+            if failure := failures.get(peer):
+                remedy = "Restart no node until the firewalls and DNS let every node reach all peer ports."
+                yield Finding(Severity.WARNING, f"a new connection to {peer} fails: {failure}", remedy, nodes=(node,))

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from keycluster.health.findings import Finding, Severity
+from keycluster.health.findings import Finding, Severity, too_old
 from keycluster.health.limits import CLOCK_OFFSET_S_MAX, DISK_FREE_BYTES_MIN, OWN_CLOCK_OFFSET_S_MAX
 from keycluster.health.region import NodeHealth, RegionHealth
 
@@ -40,6 +40,8 @@ def disks(region: RegionHealth) -> Iterator[Finding]:
     for node in region.nodes:
         if node.condition is None or _reports(node, "disk"):
             continue
+        if node.condition.log_sync_seconds is None:
+            yield too_old(node.id)
         free = node.condition.disk_free_bytes
         if free is None:
             yield Finding(Severity.UNKNOWN, "the disk isn't measured yet", "Check again shortly.", nodes=(node.id,))

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from keycluster.client.command_lines import cli
 from keycluster.cluster.wire.admin import BackupStatus, KeyStoreProtection, NodeStatusResponse
-from keycluster.health.findings import Finding, Severity, counted, duration
+from keycluster.health.findings import Finding, Severity, counted, duration, too_old
 from keycluster.health.limits import AUDIT_DELAY_S_MAX, BACKUP_AGE_S_MAX, UNARCHIVED_S_MAX, UNSIGNED_S_MAX
 from keycluster.health.region import RegionHealth, age_s
 
@@ -19,6 +19,18 @@ def theft(region: RegionHealth) -> Iterator[Finding]:
                 "(`keycluster seal change`), and then erase the file.",
                 nodes=(node,),
                 is_setup=True,
+            )
+        if inspection.clear_shares is None:
+            yield too_old(node)
+        for directory in inspection.clear_shares or ():
+            yield Finding(
+                Severity.WARNING,
+                f"`setup` left unencrypted recovery shares in {directory}, which open every key without a seal",
+                "Hand them to their custodians, and erase them on that machine. Then run `keycluster setup` there, "
+                "which checks that they are gone.",
+                nodes=(node,),
+                is_setup=True,
+                page="operate/backups.md#the-recovery-key",
             )
 
 
@@ -66,7 +78,6 @@ def _key_store(store: KeyStoreProtection) -> Iterator[Finding]:
             f"{', '.join(store.missing_key_ids)}{more}",
             "Have its officer start all members, or restore a backup that has them. If there is none, their data is "
             "lost: schedule their deletion.",
-            topic="hsm",
         )
     if store.keys_without_backup:
         problem = f"the HSM cluster of {name} has {counted(store.keys_without_backup, 'key')} without a backup"

@@ -20,7 +20,7 @@ from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import load_config, write_config
 from keycluster.node.consensus import disk_space
 from keycluster.node.membership import version_raiser
-from keycluster.node.startup import self_test
+from keycluster.node.startup import program, self_test
 from keycluster.node.system.environment import RealClock
 from tests.support.node.key_stores.registering import write_endpoints
 from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
@@ -111,6 +111,7 @@ async def _impatient() -> AsyncIterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(version_raiser, "LOOK_EVERY_S", 0.05)
         patch.setattr(self_test, "PAUSE_S", 0.01)
+        patch.setattr(program, "LOAD_NODE", "pass")  # It would cost each node a second in each run of `doctor`.
         patch.setattr(disk_space, "MEASURE_EVERY_S", 0.1)
         patch.setattr(node_reports, "POLL_S", 0.02)
         yield

@@ -7,6 +7,7 @@ from keycluster.cluster.wire.admin import (
     NodeCondition,
     NodeInspection,
     NodeStatusResponse,
+    PeerDial,
 )
 
 NAMES = ("n1", "n2", "n3")
@@ -19,8 +20,9 @@ def member(name, *, role="voter", az=None, host=None):
 
 
 def condition(**changes):
-    inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False)
+    inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False, clear_shares=())
     fields = {"peers_connected": NAMES, "clock_offset_seconds": 0.0, "disk_free_bytes": 1 << 40}
+    fields |= {"peer_dials": tuple(PeerDial(node_id=name) for name in NAMES), "log_sync_seconds": 0.001}
     return NodeCondition(**fields | {"inspection": inspection, "release": "0.5.0", "commit": "a1"} | changes)
 
 

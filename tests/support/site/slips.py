@@ -105,6 +105,11 @@ def file_other_shares(site: Site) -> None:
     site.lose("d")
 
 
+def track_connections(site: Site) -> None:
+    """A stateful firewall that allows everything, so that the open connections survive a stricter one."""
+    site.on_nodes("nft 'table inet old { chain input { type filter hook input priority 1; ct state new accept; }; }'")
+
+
 FIREWALL = """
 echo 'table inet filter {
     chain input {
@@ -188,6 +193,13 @@ INFORMED = {
     ),
     "segment rots": Slip(rot_segment, "backups: .*are damaged"),
     "bucket encrypted with the region's key": Slip(encrypt_with_own_key, "backups: .*own key"),
+    "firewall rules loaded": Slip(
+        on_nodes(FIREWALL + "nft -f /etc/nftables.conf"), "restart: .*a new connection to", prepare=track_connections
+    ),
+    "library removed": Slip(
+        on("b", "rm -r /usr/lib/keycluster/current/lib/*/site-packages/cryptography"),
+        "restart: .*installed program fails",
+    ),
     "versioning turned on": Slip(keep_versions),
     "archive hidden by delete markers": Slip(
         lambda site: site.aws("s3 rm --recursive s3://kms/archive"), "backups: .*are missing", prepare=keep_versions

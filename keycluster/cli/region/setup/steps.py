@@ -68,6 +68,7 @@ from keycluster.node.membership.shared_settings import FormerSettings
 from keycluster.node.seals.sealing import PENDING_NAME
 from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.settings.toml_file import read_toml
+from keycluster.node.startup.clear_shares import ClearShares, forget_shares, record_shares, recorded_shares
 from keycluster.node.startup.paths import can_be_made, path_entries
 from keycluster.node.storage.data_directory import holds_node, is_unfinished
 from keycluster.node.system.environment import real_environment
@@ -142,6 +143,7 @@ class _Setup:
                     self._disk.remove(config.data / leftover)
         with self._users.as_node():
             record_mounts(self._path, config.store_directories, self._disk)
+        self._check_clear_shares()
         if self._options.no_service:
             state = "stopped" if has_node else "prepared"
         else:
@@ -160,6 +162,21 @@ class _Setup:
             if any(entry.st_uid == users.node.uid for entry in path_entries(path)):
                 message = f"the node's user can replace {path}; nothing was changed"
                 raise CommandFailed(message, hint="use a file and a directory of root's, such as /root")
+
+    def _check_clear_shares(self) -> None:
+        """Looks for the shares as the operator, who can see places that the node can't."""
+        with self._users.as_node():
+            shares = recorded_shares(self._path)
+        if shares is None:
+            return
+        if shares.are_gone(in_sandbox=False):
+            with self._users.as_node():
+                forget_shares(self._path, self._disk)
+        else:
+            self._dialogue.warn(
+                f"{shares.directory} has unencrypted recovery shares: hand them out, erase them here, and run "
+                "`keycluster setup` again"
+            )
 
     def _holds_node(self, config: NodeConfig) -> bool:
         with self._users.as_node():
@@ -381,7 +398,10 @@ class _Setup:
                 raise CommandFailed(f"{options.shares_to} can't be created")
 
         def note_shares(files: dict[str, bytes]) -> None:
+            shares = ClearShares.planned(options.shares_to, files)
             with self._users.as_node():
+                if not options.custodians:
+                    record_shares(self._path, shares, self._disk)
                 self._disk.replace(config.data / SHARES_NOTE, shares_note(options.shares_to, files))
 
         return new_recovery_key(

@@ -33,7 +33,6 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         "spool": filter(None, [audit.spool_trouble.replace(" Try another node of the region.", "")]),
         "audit": audit.warnings,
         "key-store": filter(None, [node.key_store_warning()]),
-        "archive": archive_warnings(context.view, node.archiver()),
     }
     if status.leader in (None, context.node):  # One node is enough to report those of the whole region.
         subjects["policy"] = policy_warnings(context.view)
@@ -42,7 +41,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         subjects["multi-region"] = node.key_warnings()
     subjects["policy"] = (*subjects.get("policy", ()), *node.precheck_warnings())
     others = (admin.NodeWarning(about=about, text=text) for about, texts in subjects.items() for text in texts)
-    warnings = tuple(dict.fromkeys((*condition.warnings, *others)))
+    warnings = tuple(dict.fromkeys((*condition.warnings, *others, *archive_warnings(context.view, node.archiver()))))
     return admin.NodeStatusResponse(
         region=context.region,
         node_id=context.node,

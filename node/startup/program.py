@@ -1,0 +1,30 @@
+"""Tries the installed program in a child process.
+
+A running node has loaded its code, so it doesn't notice that an upgrade has removed a library or replaced its Python.
+"""
+
+import sys
+from typing import Final
+
+import trio
+
+from keycluster.cluster.environment import HelperFailed
+from keycluster.node.startup.findings import Finding, skipped
+from keycluster.node.system.helpers import run_program
+from keycluster.node.system.installation import PACKAGE_DIRECTORY, is_packaged
+
+LOAD_NODE: Final = "import keycluster.__main__, keycluster.node.main, keycluster.node.daemon.kms"
+"""During an upgrade this runs in the next release, so these modules must keep their names."""
+LOAD_S_MAX: Final = 60.0
+
+
+async def try_program() -> Finding | None:
+    """Loads a node's code as the next start would. Returns None if that works."""
+    python = [str(PACKAGE_DIRECTORY / "current/bin/python"), "-I"] if is_packaged() else [sys.executable, "-P"]
+    with trio.move_on_after(LOAD_S_MAX):
+        try:
+            await run_program(python[0], [*python, "-c", LOAD_NODE])
+        except HelperFailed as failure:
+            return Finding(f"the installed program fails ({failure}): install Keycluster again")
+        return None
+    return skipped(f"whether the installed program starts: it didn't load within {LOAD_S_MAX:.0f} s")
