@@ -186,7 +186,7 @@ CHECKS: Final = (
             "time": _critical("Check all voters' clocks before anything else.", "region", "confirm-time", "--dry-run"),
             "time-corrected": Advice(Severity.ADVICE, ""),
             "destruction": _warning("Check the clocks, and see what waits.", "region", "confirm-time", "--dry-run"),
-            "retention": _warning("Check the clocks, and then confirm them.", "region", "confirm-time", "--dry-run"),
+            "retention": Advice(Severity.ADVICE, "", cli("region", "confirm-time", "--dry-run")),
         },
         ("ClockOff", "TimeAhead", "TimeJumped"),
     ),

@@ -54,7 +54,7 @@ class RestorePlan:
             return self.path.fork_text
         if self.path.end < self.known_end:
             return f"the next entries are missing, although the archive has objects up to index {self.known_end}"
-        return "the archive ends there"
+        return "the archive ends there. That is normal if the only later writes were new sessions and last-use times"
 
     @property
     def falls_short(self) -> bool:

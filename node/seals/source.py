@@ -160,9 +160,8 @@ def settle_change(config: HasSeal, passphrase: bytes, *, disk: Disk) -> bool:
     if opens(config, passphrase, disk=disk):
         disk.remove(resealed)
     else:
-        read_sealed(
-            config.data, disk, RESEALED_NAME
-        )  # If it is unreadable, the seal may be right: report that instead.
+        # If the new file is unreadable, the seal may be right, so that error must be reported.
+        read_sealed(config.data, disk, RESEALED_NAME)
     return False
 
 

@@ -112,7 +112,7 @@ def retention_warning(view: StateView) -> str | None:
     if (unproven_ns := clock.median - clock.proven) <= UNPROVEN_NS_MAX:
         return None
     return (
-        f"after downtime or a clock jump, the archive and audit directories keep data {unproven_ns / DAY:,.1f} days "
+        f"after downtime or a clock jump, any archive or audit directory keeps data {unproven_ns / DAY:,.1f} days "
         "longer than keep_days. If the clocks are right, confirm them (keycluster region confirm-time --dry-run)"
     )
 

@@ -349,7 +349,7 @@ async def test_downtime_extends_retention_until_the_time_is_confirmed(tmp_path):
         await patient.region.stop("n0")
         clock.offset_s = 180 * 86_400
         await patient.region.start("n0")
-        finding = await patient.finds("clocks", "180.0 days longer than keep_days")
+        finding = await patient.advises("clocks", "180.0 days longer than keep_days")
         await patient.run("status", status=None)
         assert "confirm-time" in patient.output + patient.errors
         await patient.run(finding["command"])

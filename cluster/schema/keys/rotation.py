@@ -58,7 +58,7 @@ DECLARATIONS: Final = (
         recorded={"key_id": lambda body: body.key, "rotation_period_in_days": lambda body: body.period_days},
         resources=("key_id",),
         details=no_details,
-        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+        restore=AfterRestore(Effect.NEITHER, has_steps=False, advice="enable the key's rotation again"),
     ),
     write(
         DisableKeyRotation,

@@ -9,11 +9,12 @@ from typing import Any, Final
 
 from keycluster.cli.common.output import Output, printable
 from keycluster.cluster.schema.declaration import Effect
-from keycluster.cluster.schema.replay.revocations import CHECK_ADMINISTRATOR, Revocation
+from keycluster.cluster.schema.replay.revocations import BY_ID, CHECK_ADMINISTRATOR, Revocation
 from keycluster.node.audit_tools.checking.coverage import Gap
 from keycluster.node.audit_tools.replay.lockouts import WRITES_NAMED_MAX, Lockout, find_lockouts
 from keycluster.node.audit_tools.replay.lost_material import find_lost_material
 from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
+from keycluster.node.audit_tools.replay.renames import DELETIONS
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
@@ -86,13 +87,7 @@ class Review:
         """Returns the writes that need a decision, and the others."""
         lost = find_lost_material(listed, restore_time=self.restore_time)
         events = {event for writes in lost.values() for event in _event_ids(writes)}
-
-        # An attacker's EnableKey isn't replayed, but it keeps the owner's DisableKey from being replayed. So the last
-        # write to a revoked setting is shown, and the operator can --ignore it.
-        revoked = {task.step.slot for task in self.tasks(Status.SUPERSEDED, Status.TO_REPLAY)}
-        last = {step.slot: write for write in listed if not write.is_ignored for step in write.steps}
-        events.update(_event_ids([write for slot, write in last.items() if slot in revoked]))
-
+        events.update(_event_ids(list(_superseded_and_last(listed))))
         shown, counted = list[Write](), list[Write]()
         for write in listed:
             (shown if _needs_decision(write) or write.record.event.event_id in events else counted).append(write)
@@ -184,6 +179,30 @@ def _needs_decision(write: Write) -> bool:
         return True
     # A dependent task is replayed although the dry run found nothing to revoke.
     return any(task.is_dependent for task in write.tasks) or bool(write.rule.advice or _notes(write))
+
+
+def _superseded_and_last(writes: Sequence[Write]) -> Iterator[Write]:
+    """Yields each setting's latest superseded revocation, and the setting's last write.
+
+    An attacker's EnableKey isn't replayed, but it keeps the owner's DisableKey from being replayed. The operator must
+    see both, to --ignore the attacker's.
+    """
+    writes = [write for write in writes if not write.is_ignored]
+    first = {step.slot: write for write in reversed(writes) for step in write.steps}
+    last = {step.slot: write for write in writes for step in write.steps}
+    created = {
+        f"{BY_ID}{step.value}" for write in writes for step in write.steps if step.kind in DELETIONS and step.is_undo
+    }
+    revocations = {
+        task.step.slot: (write, task.step)
+        for write in writes
+        for task in write.tasks
+        if task.status in (Status.SUPERSEDED, Status.TO_REPLAY) and write is not last.get(task.step.slot, write)
+    }
+    for slot, (write, step) in revocations.items():
+        # The restored region lacks the aliases, users and roles that were created since, as by each run of a CI job.
+        if first[slot].record.event.operation != "CreateAlias" and step.target.rpartition("/")[2] not in created:
+            yield from (write, last[slot])
 
 
 def _count_lines(counted: Sequence[Write]) -> Iterator[str]:

@@ -72,6 +72,10 @@ class Patient:
         assert finding["remedy"]
         return finding
 
+    async def advises(self, check: str, text: str) -> dict:
+        result = await self._until(check, lambda result: text in str(result["advice"]))
+        return next(advice for advice in result["advice"] if text in advice["problem"])
+
     async def passes(self, check: str) -> None:
         await self._until(check, lambda result: result["result"] == "ok")
 

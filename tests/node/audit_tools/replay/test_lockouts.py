@@ -186,7 +186,22 @@ def test_routine_writes_are_only_counted(capsys):
 
 def test_the_write_that_undid_a_revocation_is_listed(capsys):
     found = review(write("DisableKey", KEY), write("EnableKey", KEY), write("EnableKey", {"keyId": "other"}))
-    assert rows(found, capsys)[0] == ["EnableKey"]
+    assert rows(found, capsys)[0] == ["DisableKey", "EnableKey"]
+
+
+def test_aliases_and_users_that_came_and_went_are_only_counted(capsys):
+    found = review(
+        write("CreateAlias", {"aliasName": "alias/job", "targetKeyId": arn("k")}),
+        write("DeleteAlias", {"aliasName": "alias/job"}),
+        write("iam:CreateUser", BOB, {"user": {"userId": "AIDABOB"}}),
+        write("iam:PutUserPolicy", BOB | NEW_INLINE),
+        write("iam:DeleteUserPolicy", BOB | {"policyName": "new"}),
+        write("iam:DeleteUser", BOB),
+        write("EnableKeyRotation", KEY),
+    )
+    for task in found.tasks(Status.TO_REPLAY):
+        task.status = Status.NOTHING_TO_REVOKE
+    assert rows(found, capsys)[0] == ["EnableKeyRotation"]
 
 
 def test_a_write_that_is_replayed_despite_its_dry_run_is_listed(capsys):
