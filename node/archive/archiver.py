@@ -178,7 +178,7 @@ class Archiver:
     def _note_acknowledgement(self, entries: Sequence[Entry]) -> None:
         """Only the node that repaired the archive warns of that, and the operator may have called another."""
         tags = (tag_of(entry.payload[STAMP_BYTES:]) for entry in entries if entry.kind is EntryKind.COMMAND)
-        if self._repaired is not None and AcknowledgeFork.__struct_config__.tag in tags:
+        if self._repaired is not None and any(tag == AcknowledgeFork.__struct_config__.tag for tag in tags):
             self._repaired = None
 
     def _check_soon(self) -> None:
