@@ -213,7 +213,7 @@ def sessions(caller: Caller) -> Iterator[None]:
         yield
 
 
-def multi_region_keys(caller: Caller) -> Iterator[None]:
+def multi_region_keys(caller: Caller, rounds_per_key: int = 10) -> Iterator[None]:
     ask, linked = caller.ask, read_endpoints(caller.region.endpoints_file, LINKED)
 
     def wait_until_enabled(key: str) -> None:
@@ -230,7 +230,7 @@ def multi_region_keys(caller: Caller) -> Iterator[None]:
         key = ask("CreateKey", MultiRegion=True)["KeyMetadata"]["KeyId"]
         ask("ReplicateKey", KeyId=key, ReplicaRegion=LINKED)
         wait_until_enabled(key)
-        for _ in range(10):
+        for _ in range(rounds_per_key):
             blob = ask("Encrypt", KeyId=key, Plaintext=MESSAGE)["CiphertextBlob"]
             assert ask_on_new_connection(linked, "Decrypt", CiphertextBlob=blob)["Plaintext"] == MESSAGE
             ask("UpdatePrimaryRegion", KeyId=key, PrimaryRegion=LINKED)
