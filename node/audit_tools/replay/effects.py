@@ -20,6 +20,11 @@ AWS_DATE: Final = "%b %d, %Y, %I:%M:%S %p"
 class Incomplete(Exception):
     """An audit record lacks a field that is needed to repeat its write after a restore."""
 
+    def __init__(self, missing: str, steps: "Iterable[Step]" = ()) -> None:
+        """`steps` are those that can be repeated nevertheless."""
+        super().__init__(missing)
+        self.steps = tuple(steps)
+
 
 class Step(NamedTuple):
     """One revocation to repeat after a restore, such as disabling a key.
@@ -430,9 +435,10 @@ def _recover_access_key(record: WriteRecord) -> Iterable[Step]:
     if not (count := record.response.get("deactivatedCount")):
         return []
     named = _texts(record.response, "deactivatedAccessKeyIds")
-    if len(named) != count:
-        raise Incomplete("deactivatedAccessKeyIds")
-    return [Step(Revocation.DEACTIVATE_ACCESS_KEY, access_key_id) for access_key_id in named]
+    steps = [Step(Revocation.DEACTIVATE_ACCESS_KEY, access_key_id) for access_key_id in named]
+    if len(named) != count:  # The thief has created many keys. The stolen one is older, and so is among the named.
+        raise Incomplete("ids for the newest of the access keys that it deactivated", steps)
+    return steps
 
 
 def _update_link(record: WriteRecord) -> Iterable[Step]:

@@ -326,7 +326,7 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
         try:
             steps, missing = tuple(rule.steps(record)), ""
         except Incomplete as error:
-            steps, missing = (), str(error)
+            steps, missing = error.steps, str(error)
         identity = (event.event_id, event.operation, event.chain.applied_at, event.key, steps)
         new = Write(record, rule, steps, missing, record.moment, record.moment, record.is_signed)
         write = writes.setdefault(identity, new)

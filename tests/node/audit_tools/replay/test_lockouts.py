@@ -208,3 +208,9 @@ def test_a_write_that_is_replayed_despite_its_dry_run_is_listed(capsys):
     found = review(write("iam:AddUserToGroup", ANN | TEAM))
     assert found.writes[0].status is Status.NOTHING_TO_REVOKE
     assert rows(found, capsys)[0] == ["iam:AddUserToGroup"]
+
+
+def test_a_recovery_with_too_many_keys_replays_the_named_ones_and_needs_review():
+    found = review(write("RecoverAccessKey", {}, {"deactivatedCount": 2, "deactivatedAccessKeyIds": ["AKIASTOLEN"]}))
+    assert [task.step.target for task in found.tasks(Status.TO_REPLAY)] == ["AKIASTOLEN"]
+    assert found.writes[0].status is Status.INCOMPLETE
