@@ -85,6 +85,8 @@ async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end
         raise ArchiveNotChecked(f"{store} has no current timeline of this region")
     if own in ends and ends[own].index > log_end:
         return ends[own]
+    if record is not None and "" < record.contested_timeline < own:  # As after a rollback that the archive revealed.
+        raise ArchiveNotChecked(f"the earlier timeline {record.contested_timeline} has writes that this node lacks")
 
     # A higher index in another history isn't "further". Otherwise an intact standby would send its operator to the
     # timeline that the rolled-back voters began.

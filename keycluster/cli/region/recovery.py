@@ -173,5 +173,5 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
         yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."
     if isinstance(archive, str) or archive.index > survivor.applied_index:
         yield ""
-        yield "To keep the later writes of an archive, revocations included, use `keycluster region restore` instead."
+        yield "If applications made later writes that only the archive has, use `keycluster region restore` instead."
         yield "After a recovery, `keycluster key take-back` brings lost keys back, but repeats no revocation."

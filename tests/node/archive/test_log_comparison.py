@@ -61,6 +61,12 @@ async def test_a_rehearsal_is_ignored_once_it_is_acknowledged(tmp_path, survivor
     assert (await find_archive_end(store, "dc", None, log_end=50)).name == OWN
 
 
+async def test_the_timeline_that_a_rollback_left_is_named(tmp_path, survivor):
+    survivor.contested_timeline = OLDER
+    with pytest.raises(ArchiveNotChecked, match=OLDER):
+        await find_archive_end(await archive_with(tmp_path, {OLDER: 90, OWN: 45}), "dc", None, log_end=50)
+
+
 async def test_a_silent_store_is_not_checked(monkeypatch):
     async def hang(_):
         await trio.sleep(1)

@@ -87,7 +87,9 @@ class Scene:
         return (await self.client.generate_data_key(key_id=key_id, key_spec="AES_256")).key_material_id
 
     async def warnings(self, node):
-        return [text for text in (await self.region.ask(node, "NodeStatus")).warnings if "archive" in text]
+        return [
+            one.text for one in (await self.region.ask(node, "NodeStatus")).condition.warnings if one.about == "archive"
+        ]
 
     async def caught_up(self, seconds=20):
         """Creates a key, and waits until the archive has it."""
