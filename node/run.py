@@ -46,6 +46,7 @@ from keycluster.node.seals.server import SealServer
 from keycluster.node.services import NodeServices
 from keycluster.node.settings.seals import sealing_regions
 from keycluster.node.startup.self_test import Inspector, SelfTest
+from keycluster.node.status.warnings import correction_warning
 from keycluster.node.storage.data_directory import ARCHIVE_NAME, Stores
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.hardening import Hardening
@@ -318,8 +319,11 @@ class Node:
             warnings["config"] = f"this node wouldn't start again, or wouldn't work: {inspection.config_error}"
         offset_ns, unsigned = self.member.replica.clock_offset_ns(self._clock.now()), self.duties.unsigned_since()
         region = load_region(self.member.consensus.view)
+        kinds = {correction_warning(self.member.consensus.view): "corrected"}
         return NodeCondition(
-            warnings=tuple(NodeWarning(about=about, text=text) for about, text in warnings.items()),
+            warnings=tuple(
+                NodeWarning(about=about, text=text, kind=kinds.get(text)) for about, text in warnings.items()
+            ),
             peers_connected=tuple(self.member.peers.connected()),
             clock_offset_seconds=None if offset_ns is None else offset_ns / SECOND,
             disk_free_bytes=self.member.free_bytes,

@@ -183,8 +183,10 @@ CHECKS: Final = (
         machines.clocks,
         {
             "clock": _warning(machines.FIX_CLOCK),
-            "time": _critical("Check all voters' clocks before anything else.", "region", "confirm-time", "--dry-run"),
-            "time-corrected": Advice(Severity.ADVICE, ""),
+            "time": replace(
+                _critical("Check all voters' clocks before anything else.", "region", "confirm-time", "--dry-run"),
+                kinds={"corrected": Advice(Severity.ADVICE, "")},
+            ),
             "destruction": _warning("Check the clocks, and see what waits.", "region", "confirm-time", "--dry-run"),
             "retention": Advice(Severity.ADVICE, "", cli("region", "confirm-time", "--dry-run")),
         },

@@ -100,6 +100,7 @@ class CaFile:
 
     path: str
     expires: float
+    has_current_key: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from typing import Final
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.schema.region.members import load_members
 from keycluster.cluster.schema.region.rotation import (
+    FORMER_AUTHORITIES_MAX,
     AuthorityRecord,
     Place,
     load_authority,
@@ -56,4 +57,5 @@ def _authority(state: StateReader, authority: AuthorityRecord) -> admin.Authorit
         fingerprint=fingerprint(authority.certificate).hex(),
         expires=expiry_of(authority.certificate),
         nodes_behind=tuple(member.node for member in load_members(state) if replacements_missed(member, authority)),
+        replacements_left=FORMER_AUTHORITIES_MAX - len(authority.former),
     )

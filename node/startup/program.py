@@ -15,15 +15,17 @@ from keycluster.node.system.installation import PACKAGE_DIRECTORY, is_packaged
 
 LOAD_NODE: Final = "import keycluster.__main__, keycluster.node.main, keycluster.node.daemon.kms"
 """During an upgrade this runs in the next release, so these modules must keep their names."""
+LOAD_BUCKET: Final = "import keycluster.node.system.bucket"
+"""A node imports its S3 client, which is an optional package, only when it opens a bucket."""
 LOAD_S_MAX: Final = 60.0
 
 
-async def try_program() -> Finding | None:
+async def try_program(*, has_bucket: bool) -> Finding | None:
     """Loads a node's code as the next start would. Returns None if that works."""
     python = [str(PACKAGE_DIRECTORY / "current/bin/python"), "-I"] if is_packaged() else [sys.executable, "-P"]
     with trio.move_on_after(LOAD_S_MAX):
         try:
-            await run_program(python[0], [*python, "-c", LOAD_NODE])
+            await run_program(python[0], [*python, "-c", f"{LOAD_NODE}; {LOAD_BUCKET}" if has_bucket else LOAD_NODE])
         except HelperFailed as failure:
             return Finding(f"the installed program fails ({failure}): install Keycluster again")
         return None

@@ -81,7 +81,7 @@ class SelfTest:
         while True:
             if trio.current_time() >= program_due:
                 program_due = trio.current_time() + PROGRAM_EVERY_S
-                self._program_finding = await try_program()
+                self._program_finding = await try_program(has_bucket=self._inspector.has_bucket)
             await self._inspect()
             with trio.move_on_after(INSPECT_EVERY_S):
                 await self._requested.wait()
@@ -101,7 +101,7 @@ class SelfTest:
             self._is_running = False
 
     async def _test_start(self) -> None:
-        self._program_finding = await try_program()
+        self._program_finding = await try_program(has_bucket=self._inspector.has_bucket)
         await self._inspect()
 
     async def _test_peers(self) -> None:
@@ -134,6 +134,7 @@ class Inspector:
             service=systemd.own_service(),
             running=config,
         )
+        self.has_bucket = config.has_bucket
         self._proven = self._settings(config, variables.at_start)
 
     def inspect(self, program_finding: Finding | None = None) -> NodeInspection | None:

@@ -149,7 +149,7 @@ def test_only_fresh_dials_count():
 
 
 def test_corrected_clocks_fail_no_check():
-    corrected = condition(warnings=(NodeWarning(about="time-corrected", text="set back"),))
+    corrected = condition(warnings=(NodeWarning(about="time", kind="corrected", text="set back"),))
     assert results(*(status(name, condition=corrected) for name in NAMES)) == {}
 
 

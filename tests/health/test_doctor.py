@@ -371,6 +371,18 @@ async def test_certificates(tmp_path):
         await patient.passes("certificates")
 
 
+async def test_a_ca_file_that_the_next_replacement_would_cut_off(tmp_path, monkeypatch):
+    monkeypatch.setattr("keycluster.node.rotation.description.FORMER_AUTHORITIES_MAX", 1)
+    async with patient_region(tmp_path) as patient:
+        await patient.run("region authority renew --new-keys")
+        assert "cross-certificate" not in patient.errors
+        finding = await patient.finds("certificates", "works only through cross-certificates")
+        await patient.run(finding["command"])
+        await patient.passes("certificates")
+        await patient.run("region authority renew --new-keys")
+        assert "drop the oldest cross-certificate" in patient.errors
+
+
 class SmallDisk(RealDisk):
     free_bytes = 1 << 40
 

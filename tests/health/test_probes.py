@@ -8,6 +8,7 @@ import pytest
 from keycluster.cli.region.address_probe import _failure
 from keycluster.node.config import load_config
 from keycluster.node.startup.clear_shares import remaining_shares
+from keycluster.node.startup.program import try_program
 from keycluster.node.startup.self_test import Inspector
 from keycluster.node.system.variables import NodeVariables
 from tests.support.region.setup_machine import SetupMachine
@@ -76,3 +77,11 @@ def test_clear_shares_count_until_they_are_seen_to_be_gone(tmp_path):
     assert remaining_shares(machine.config) == (str(shares),)
     machine.run("setup", *machine.place)
     assert remaining_shares(machine.config) == ()
+
+
+@pytest.mark.slow
+async def test_the_program_needs_its_s3_client_only_with_a_bucket(tmp_path, monkeypatch):
+    (tmp_path / "obstore.py").write_text("raise ImportError('no obstore')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    assert await try_program(has_bucket=False) is None
+    assert "no obstore" in (await try_program(has_bucket=True)).text

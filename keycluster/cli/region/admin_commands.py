@@ -12,7 +12,12 @@ from keycluster.cli.common.nouns import SUMMARIES, noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.region import join_tokens
 from keycluster.cli.region.node_removal import DRAIN_S, OUTSIDE_SECRETS, check_records, is_drained
-from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
+from keycluster.cli.region.rotation_progress import (
+    renewed_lines,
+    rotated_line,
+    until_rotated,
+    warn_of_dropped_cross_certificate,
+)
 from keycluster.cluster.wire.arn import resource_of
 
 if TYPE_CHECKING:
@@ -125,6 +130,8 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
     import anyio
 
     async def act(client: "KeyClient") -> bool | None:
+        if options.stolen:
+            await warn_of_dropped_cross_certificate(client, output)
         await client.remove_node(node_id=options.node, stolen=options.stolen or None, timeout=options.timeout)
         with anyio.move_on_after(options.timeout + DRAIN_S):
             while True:

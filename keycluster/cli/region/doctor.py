@@ -71,13 +71,14 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
 
 def _read_ca_file(path: str, authority: bytes) -> CaFile | None:
     """Finds the region's CA in a file that may also have other regions' CAs, and older copies of this one."""
-    subject = x509.load_der_x509_certificate(authority).subject
+    current = x509.load_der_x509_certificate(authority)
     try:
         known = x509.load_pem_x509_certificates(Path(path).read_bytes())
     except (OSError, ValueError):  # OpenSSL has accepted the file, and knows more formats.
         return None
-    ends = [one.not_valid_after_utc.timestamp() for one in known if one.subject == subject]
-    return CaFile(path, max(ends)) if ends else None
+    ends = [one.not_valid_after_utc.timestamp() for one in known if one.subject == current.subject]
+    has_current_key = any(one.subject == current.subject and one.public_key() == current.public_key() for one in known)
+    return CaFile(path, max(ends), has_current_key) if ends else None
 
 
 def _is_ignored(result: Result, ignored: Collection[str]) -> bool:

@@ -11,6 +11,7 @@ from keycluster.cli.region.rotation_progress import (
     renewed_lines,
     rotated_line,
     until_rotated,
+    warn_of_dropped_cross_certificate,
 )
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ def _rotate(options: argparse.Namespace, output: Output) -> None:
 
 def _renew(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> "Rotation":
+        if options.new_keys:
+            await warn_of_dropped_cross_certificate(client, output)
         await client.renew_authorities(new_keys=options.new_keys or None)
         return await until_rotated(client, options, output)
 

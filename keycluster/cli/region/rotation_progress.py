@@ -1,6 +1,7 @@
 """Waits for a rotation of domain keys or CAs, and describes its result."""
 
 import argparse
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +15,18 @@ if TYPE_CHECKING:
 
 ALL: Final = 100
 ASK_AGAIN_S: Final = 0.25
+
+
+async def warn_of_dropped_cross_certificate(client: "KeyClient", output: Output) -> None:
+    """Call it before replacing the CAs' keys."""
+    if output.json:  # Standard error then holds only the error object.
+        return
+    if any(one.replacements_left == 0 for one in (await client.describe_rotation()).authorities):
+        print(
+            "warning: new CA keys drop the oldest cross-certificate. Clients with a CA file of that age can't connect "
+            "until they get a new one",
+            file=sys.stderr,
+        )
 
 
 async def until_rotated(client: "KeyClient", options: argparse.Namespace, output: Output) -> "Rotation":

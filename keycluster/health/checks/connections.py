@@ -87,6 +87,13 @@ def certificates(region: RegionHealth) -> Iterator[Finding]:
         # If the CA itself hasn't been renewed, there is no newer certificate to fetch.
         if ca.name == "client" and now is not None and region.ca_file and region.ca_file.expires < ca.expires:
             yield from _outdated_ca_file(region.ca_file, now)
+        if ca.name == "client" and region.ca_file and not region.ca_file.has_current_key:
+            yield Finding(
+                Severity.WARNING if ca.replacements_left == 0 else Severity.ADVICE,
+                f"{region.ca_file.path} has a CA key that was replaced, and works only through cross-certificates",
+                "Give all clients the current file before the CAs' keys are replaced again, which may cut them off.",
+                cli("endpoints", "update"),
+            )
         if ca.nodes_behind:
             problem = f"the certificate is from a key of the {ca.name} CA that has been replaced"
             remedy = "Start the node, which then renews its certificate, or remove it."

@@ -27,7 +27,7 @@ def theft(region: RegionHealth) -> Iterator[Finding]:
                 Severity.WARNING,
                 f"`setup` left unencrypted recovery shares in {directory}, which open every key without a seal",
                 "Hand them to their custodians, and erase them on that machine. Then run `keycluster setup` there, "
-                "which checks that they are gone.",
+                "which checks that they are gone: the node itself can't always see that.",
                 nodes=(node,),
                 is_setup=True,
                 page="operate/backups.md#the-recovery-key",
