@@ -11,20 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.backup.sources import (
-    BUCKET_SCHEME,
-    add_archive_options,
-    add_versions_option,
-    parse_source,
-    read_backup,
-)
+from keycluster.cli.backup.sources import add_archive_options, add_versions_option, read_backup
 from keycluster.cli.common.arguments import duration_seconds, positive, real_number
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
-from keycluster.cli.common.trail_files import add_bucket_options, parse_place
+from keycluster.cli.common.trail_files import BUCKET_SCHEME, add_bucket_options, parse_place, parse_source
 from keycluster.cluster import features
 
 if TYPE_CHECKING:

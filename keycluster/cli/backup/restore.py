@@ -5,13 +5,14 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from keycluster.cli.backup.sources import open_source, parse_source
+from keycluster.cli.backup.sources import open_source
 from keycluster.cli.common.bootstrap import begin_region
 from keycluster.cli.common.environment_file import use_bucket_variables
 from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.node_setup import config_and_environment
 from keycluster.cli.common.output import Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key
+from keycluster.cli.common.trail_files import parse_source
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.node.config import NodeConfig

@@ -5,11 +5,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from keycluster.cli.common.arguments import moment_of, whole_number
 from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.common.trail_files import parse_place
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Bucket, Environment
@@ -17,8 +16,6 @@ if TYPE_CHECKING:
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupHead, OpenedBackup
     from keycluster.node.identity.recovery_key import OpenRecoveryKey
-
-BUCKET_SCHEME: Final = "s3://"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +63,6 @@ def _until(text: str) -> "Until":
     if text.isascii() and text.isdigit():
         return Until(index=LogIndex(whole_number(text)))
     return Until(time=ClusterTime(round(moment_of(text).timestamp() * 10**6) * 1_000))
-
-
-def parse_source(name: str) -> "Path | Bucket":
-    if not name.startswith(BUCKET_SCHEME):
-        return Path(name)
-    try:
-        return parse_place(name)
-    except argparse.ArgumentTypeError:
-        raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
 
 
 def read_backup(path: Path, name: str) -> "BackupFile":

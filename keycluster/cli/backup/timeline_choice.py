@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import trio
 
 from keycluster.cli.backup.archive_access import timelines_at
-from keycluster.cli.backup.sources import parse_source
 from keycluster.cli.common.output import CommandFailed, printable, when
+from keycluster.cli.common.trail_files import parse_source
 from keycluster.cluster.environment import Environment, ObjectStoreFailed
 from keycluster.cluster.schema.region.records import TimelineFork
 from keycluster.cluster.types import SECOND

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from keycluster.node.audit_tools.reading.sources import Source
 
 ACCOUNT: Final = re.compile("[0-9]{12}")
+BUCKET_SCHEME: Final = "s3://"
 MISTAKEN: Final = 2
 """The exit status for a usage error, or a trail location that is wrong or inaccessible."""
 TRAIL_PREFIX: Final = "trail"
@@ -67,6 +68,16 @@ def add_bucket_options(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="take a bucket's address and credentials from this file, such as a node's, instead of AWS's variables",
     )
+
+
+def parse_source(name: str) -> "Path | Bucket":
+    """Parses the location of a backup or an archive. Raises CommandFailed."""
+    if not name.startswith(BUCKET_SCHEME):
+        return Path(name)
+    try:
+        return parse_place(name)
+    except argparse.ArgumentTypeError:
+        raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
 
 
 def parse_place(text: str) -> "Path | Bucket":

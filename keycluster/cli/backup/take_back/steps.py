@@ -13,11 +13,11 @@ from msgspec.structs import asdict
 from keycluster import KeyClient
 from keycluster.cli.backup.destinations import ObjectsUnusable
 from keycluster.cli.backup.hidden_versions import pointing_to_hidden_versions
-from keycluster.cli.backup.sources import parse_source
 from keycluster.cli.backup.take_back.lost_keys import KeyCopy, LostKey
 from keycluster.cli.backup.take_back.search import FOREIGN_HINT, KeySearch, RunningRegion
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.trail_files import parse_source
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import is_key_id
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown

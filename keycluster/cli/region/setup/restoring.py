@@ -11,11 +11,11 @@ from pathlib import Path
 
 from keycluster.cli.backup.archive_access import scratch_directory
 from keycluster.cli.backup.destinations import SUFFIX
-from keycluster.cli.backup.sources import BUCKET_SCHEME, Source, open_source, parse_source
+from keycluster.cli.backup.sources import Source, open_source
 from keycluster.cli.common import bucket_options
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.questions import Dialogue
-from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, TRAIL_PREFIX
+from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, BUCKET_SCHEME, TRAIL_PREFIX, parse_source
 from keycluster.cli.region.setup.plan import Plan, merged_config
 from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment

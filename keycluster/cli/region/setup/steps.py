@@ -25,7 +25,6 @@ from typing import Final
 import trio
 
 from keycluster.cli.backup.restore import point_fields, point_lines, settings_warnings
-from keycluster.cli.backup.sources import BUCKET_SCHEME
 from keycluster.cli.common import bucket_options
 from keycluster.cli.common.bootstrap import EXPECTED, begin_region, init_region, is_interrupted
 from keycluster.cli.common.connection import region_names
@@ -40,6 +39,7 @@ from keycluster.cli.common.recovery_shares import (
     new_recovery_key,
 )
 from keycluster.cli.common.seal_options import PIPE_NAME
+from keycluster.cli.common.trail_files import BUCKET_SCHEME
 from keycluster.cli.region.setup import service
 from keycluster.cli.region.setup.checks import check_plan
 from keycluster.cli.region.setup.plan import Goal, Plan, contradictions, join_failure, make_plan
