@@ -27,6 +27,7 @@ from keycluster.client.endpoints import Credentials, read_endpoints
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.identity_machine import trust_policy
 from tests.support.integrations.minio import Minio, minio_server, use_variables
+from tests.support.memory.probed import probed
 from tests.support.policy_region import allow, policy
 from tests.support.region.archived_region import ArchivedRegion
 from tests.support.region.callers import ROOT
@@ -36,6 +37,8 @@ from tests.support.region.mixed_clients import CALL_ERRORS, error_code
 
 SECONDS = int(os.environ.get("COMPANY_SECONDS", "0"))
 KEYS = int(os.environ.get("KEYCLUSTER_KEYS", "10000"))
+HAS_SMALL_CACHES = os.environ.get("COMPANY_CACHES") == "small"
+"""The real caches take hours to fill. Those of the leak tests are full at once, so any growth has another cause."""
 CALLS_A_SESSION, ACTIVE_S = 200, 10
 """Each session opens its own connection, and spreads its calls over this time."""
 SESSION_S = 900
@@ -208,7 +211,7 @@ def new_region(directory: Path) -> ArchivedRegion:
 
 async def test_the_whole_load(tmp_path: Path, minio: Minio) -> None:
     (tmp_path / "passphrase").write_text("a long passphrase")
-    with new_region(tmp_path) as region, ExitStack() as stack:
+    with probed(has_small_caches=HAS_SMALL_CACHES) as probes, new_region(tmp_path) as region, ExitStack() as stack:
         company, site = Company(region), HsmSite(tmp_path, TokenKind.SOFTWARE, stack)
         await company.found()
         _, store = site.create_store(region.endpoints, company.boto3(company.endpoints.credentials))
@@ -217,6 +220,8 @@ async def test_the_whole_load(tmp_path: Path, minio: Minio) -> None:
         site.run(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")
         site.run(f"backup enable s3://hsm-backups/hsm {TENANT}")
         await measure(company, minio, {f"hsm-{name}": process.pid for name, process in site.nodes.items()})
+        for name, size in probes.ask("caches")[f"node.{region.pid(NODES[0])}"].items():
+            print(f"{NODES[0]}, {name}: {size / 2**20:.1f} MiB")
         print(f"an HSM backup: {max(minio.sizes('hsm-backups').values()) / 1e6:.1f} MB")
         region.run("backup", "create", "region.backup")
         print(f"a snapshot: {(region.folder / 'region.backup').stat().st_size / 1e6:.1f} MB")

@@ -1,6 +1,7 @@
 """Measures the caches of the KMS node in this process."""
 
 import gc
+import importlib
 import sys
 from types import FunctionType, MethodType, ModuleType
 
@@ -35,7 +36,7 @@ def cache_sizes() -> dict[str, int]:
     gc.unfreeze()  # `get_objects` omits frozen objects.
     names = {field.split(".")[0] for fields in CACHES.values() for field in fields}
     owners = [each for each in gc.get_objects() if type(each).__name__ in names]
-    sizes, seen = {"SQLite": sys.modules["apsw"].memory_used()}, set()
+    sizes, seen = {"SQLite": importlib.import_module("apsw").memory_used()}, set()
     for cache, fields in CACHES.items():
         pairs = [field.split(".") for field in fields]
         roots = [getattr(each, field) for name, field in pairs for each in owners if type(each).__name__ == name]
