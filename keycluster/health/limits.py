@@ -19,4 +19,4 @@ LINK_LAG_S_MAX: Final = 300
 OWN_CLOCK_OFFSET_S_MAX: Final = 60
 """For `doctor`'s own machine, whose clock reveals voters that are all equally wrong. It has no alert."""
 CA_FILE_S_MIN: Final = 365 * DAY_S
-"""For `doctor`'s own CA file. Replacing every client's copy can take months. It has no alert."""
+"""The notice period for `doctor`'s CA file. Replacing every client's copy can take months. It has no alert."""

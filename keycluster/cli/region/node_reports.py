@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 STATUS_S_MAX: Final = 3.0
 SLOW_STATUS_S_MAX: Final = 10.0
-"""For a node that is known to run. Its login and its status each wait for a sync, which a slow disk delays."""
+"""The timeout for a node that is known to run. Its login and its status each wait for a possibly slow sync."""
 POLL_S: Final = 0.25
 POLL_S_MAX: Final = 2.0
 
