@@ -226,6 +226,17 @@ custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
 	$(PIP_INSTALL) c7n==$*
 	@touch $@
 
+# Spark, for the manual's SQL over audit files. Needs Java 17 or newer.
+PYSPARK_VERSION := 4.1.4
+
+.PHONY: pyspark
+programs: pyspark
+pyspark: .programs/pyspark/.installed-$(PYSPARK_VERSION)
+
+.programs/pyspark/.installed-%: | .programs/.installed
+	$(PIP_INSTALL) --no-compile pyspark==$*
+	@touch $@
+
 # Django and its servers, on the oldest supported Python and on that of the image.
 OLDEST_PYTHON_VERSION := 3.11
 NEWEST_PYTHON_VERSION := 3.13

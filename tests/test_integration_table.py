@@ -52,6 +52,7 @@ def pinned_versions() -> dict[str, str]:
         "python-pkcs11": make["python-pkcs11"],
         "SeaweedFS": make["seaweedfs"],
         "SOPS": conda["go-sops"],
+        "Spark, SQL": make["pyspark"],
         "Terraform's AWS provider": conda["terraform-provider-aws"],
         "Tink": make["tink"],
         "Vault": conda["vault"],
