@@ -37,8 +37,6 @@ from tests.support.region.mixed_clients import CALL_ERRORS, error_code
 
 SECONDS = int(os.environ.get("COMPANY_SECONDS", "0"))
 KEYS = int(os.environ.get("KEYCLUSTER_KEYS", "10000"))
-HAS_SMALL_CACHES = os.environ.get("COMPANY_CACHES") == "small"
-"""The real caches take hours to fill. Those of the leak tests are full at once, so any growth has another cause."""
 CALLS_A_SESSION, ACTIVE_S = 200, 10
 """Each session opens its own connection, and spreads its calls over this time."""
 SESSION_S = 900
@@ -75,7 +73,11 @@ class Company:
 
     async def found(self) -> None:
         await self.region.found()
-        await self.region.grow(*NODES[1:])
+        await self.region.grow(NODES[1])
+        # The real caches take hours to fill. The last node is a control: it has the leak tests' caches, which are full
+        # at once, so any growth of it has another cause.
+        with probed(has_small_caches=True):
+            await self.region.grow(NODES[2])
         self.endpoints = read_endpoints(self.region.endpoints)
         async with self.region.client() as client:
             iam, trust = client.iam, trust_policy({"AWS": ROOT})
@@ -211,7 +213,7 @@ def new_region(directory: Path) -> ArchivedRegion:
 
 async def test_the_whole_load(tmp_path: Path, minio: Minio) -> None:
     (tmp_path / "passphrase").write_text("a long passphrase")
-    with probed(has_small_caches=HAS_SMALL_CACHES) as probes, new_region(tmp_path) as region, ExitStack() as stack:
+    with probed(has_small_caches=False) as probes, new_region(tmp_path) as region, ExitStack() as stack:
         company, site = Company(region), HsmSite(tmp_path, TokenKind.SOFTWARE, stack)
         await company.found()
         _, store = site.create_store(region.endpoints, company.boto3(company.endpoints.credentials))
