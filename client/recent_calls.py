@@ -2,15 +2,20 @@
 
 Each distinct caller and action is checked, so a busy caller can't crowd out a rare one. A caller's calls may differ in
 encryption context, address and time, so they pass only if the policy can't deny them whatever these are.
+
+The search counts a role's sessions as one caller, and doesn't say which sessions those were. So a role's calls are also
+checked as each session that a policy or grant names.
 """
 
 import json
+import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
+from itertools import islice
 from typing import Any, Final
 
 import anyio
@@ -24,7 +29,7 @@ from keycluster.cluster.wire.access import AccessDecision, ActionAccess
 from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import KmsError, MalformedPolicyDocumentException, UnsupportedOperationException
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
-from keycluster.cluster.wire.trail import CallerEvents, LookupEventsRequest, TrailEvent
+from keycluster.cluster.wire.trail import CallerEvents, LookupAttribute, LookupEventsRequest, TrailEvent
 
 DAYS: Final = 30
 SECONDS_DEFAULT: Final = 20.0
@@ -43,6 +48,9 @@ _USES: Final = (
     "kms:GetPublic",
 )
 """The prefixes of the actions that read what a key has produced, and of all cryptographic actions."""
+_SESSION: Final = re.compile(r"arn:[a-z-]+:sts::[0-9]{12}:assumed-role/[\w+=,.@-]+/[\w+=,.@-]{1,64}", re.ASCII)
+_ROLE_ID_PREFIX: Final = "AROA"
+_BY_SESSION_NAME: Final = access.AccessCondition(effect="Allow", text="the session's name is one that keeps its access")
 
 _Decide = Callable[[list[access.RecordedCall]], Awaitable[list[ActionAccess]]]
 """Returns each call's decisions before and after a change."""
@@ -85,10 +93,22 @@ class _Calls:
     count: int
     last: TrailEvent
     last_call: access.RecordedCall
+    is_by_role: bool
+    """Whether `last` and `last_call` lack the call's details (`CallerEvents.is_by_role`)."""
 
-    @property
-    def any_call(self) -> access.RecordedCall:
-        return self.last_call if self.count == 1 else replace(self.last_call, encryption_context=None, conditions=None)
+    def possible_calls(self, sessions: Collection[str]) -> list[access.RecordedCall]:
+        """Returns requests that together stand for all of the calls. `sessions` come from `_named_sessions`."""
+        if self.count == 1 and not self.is_by_role:
+            return [self.last_call]
+        call = replace(self.last_call, encryption_context=None, conditions=None)
+        if not (self.is_by_role and call.principal_id.startswith(_ROLE_ID_PREFIX)):
+            return [call]
+        # The principal is the role's `…/ROLE/*`, or only an account's id if the role is another account's.
+        start = (self.last.principal or "").removesuffix("*").lower()
+        names = {
+            arn.rpartition("/")[2] for arn in sessions if arn.lower().startswith(start) or account_of(arn) == start
+        }
+        return [call, *(replace(call, principal_id=f"{call.principal_id}:{name}") for name in sorted(names))]
 
 
 async def recent_calls(
@@ -98,7 +118,8 @@ async def recent_calls(
 
     The search of the trail and the decisions each stop after `seconds`.
     """
-    return await _checked(client, key_arn, {"": partial(_decide, client, key_arn, policy)}, seconds)
+    sessions = await _named_sessions(client, [key_arn], policy)
+    return await _checked(client, key_arn, {"": partial(_decide, client, key_arn, policy)}, seconds, sessions=sessions)
 
 
 async def calls_after_alias_move(
@@ -132,7 +153,22 @@ async def calls_after_alias_move(
         ]
 
     checks: dict[str, _Decide] = {new_arn: on_new_key, old_arn: partial(compare, old_arn, _OF_OLD_DATA)}
-    return await _checked(client, old_arn, checks, seconds, actions=_USES)
+    sessions = await _named_sessions(client, [old_arn, new_arn])
+    return await _checked(client, old_arn, checks, seconds, sessions=sessions, actions=_USES)
+
+
+async def _named_sessions(client: KeyClient, key_arns: Iterable[str], new_policy: str = "{}") -> set[str] | None:
+    """Returns the ARNs of the sessions in the keys' policies and grants, and in `new_policy`. None if unknown."""
+    try:
+        sessions = set(_SESSION.findall(json.dumps(json.loads(new_policy))))  # JSON may escape a slash.
+        for arn in key_arns:
+            async for page in client.paginate(
+                client.get_key_access, key_id=arn, principal_filter=":assumed-role/", include_denied=True
+            ):
+                sessions.update(one.principal for one in page.principals if _SESSION.fullmatch(one.principal))
+    except (KmsError, ValueError, RecursionError):
+        return None
+    return sessions
 
 
 def _moved(was: ActionAccess, will: ActionAccess) -> ActionAccess:
@@ -143,17 +179,31 @@ def _moved(was: ActionAccess, will: ActionAccess) -> ActionAccess:
 
 
 async def _checked(
-    client: KeyClient, key_arn: str, checks: Mapping[str, _Decide], seconds: float, *, actions: tuple[str, ...] = ("",)
+    client: KeyClient,
+    key_arn: str,
+    checks: Mapping[str, _Decide],
+    seconds: float,
+    *,
+    sessions: Collection[str] | None,
+    actions: tuple[str, ...] = ("",),
 ) -> RecentCalls:
     """Runs each check on the key's recent calls whose action has one of these prefixes. `checks` is by `key_arn`."""
     start = time.time() - DAYS * 86_400
     request = LookupEventsRequest(key=key_arn, result="success", start_time=start, group_by_caller=True)
+    if sessions is not None:  # Otherwise any session's name may matter, and only a scan finds the names.
+        request = replace(request, group_by_role=True)
     try:
         found = await search_trail(lambda _node: client, request, seconds=seconds)
         groups = [each for each in _by_action(found.callers, key_arn) if each.last_call.action_name.startswith(actions)]
         affected, done = list[AffectedCalls](), len(groups)
         for arn, decide in checks.items():
-            denied, done = await _affected(decide, groups[:done], seconds / len(checks))
+            denied, done = await _affected(
+                decide,
+                groups[:done],
+                seconds / len(checks),
+                sessions=sessions or (),
+                find_last=partial(_last_call, client, key_arn),
+            )
             affected += (replace(each, key_arn=arn) for each in denied)
     except KmsError as error:
         return RecentCalls(unavailable=error.message or error.code)
@@ -179,35 +229,74 @@ def _by_action(callers: Iterable[CallerEvents], key_arn: str) -> list[_Calls]:
     for caller in sorted(callers, key=lambda one: -one.latest.event_time):
         for call in recorded_calls(json.loads(caller.latest.cloud_trail_event), key_arn):
             group = groups.setdefault(
-                (call.account, call.principal_id, call.action_name), _Calls(0, caller.latest, call)
+                (call.account, call.principal_id, call.action_name), _Calls(0, caller.latest, call, caller.is_by_role)
             )
             group.count += caller.events
     return list(groups.values())
 
 
-async def _affected(decide: _Decide, groups: Sequence[_Calls], seconds: float) -> tuple[tuple[AffectedCalls, ...], int]:
+async def _affected(
+    decide: _Decide,
+    groups: Sequence[_Calls],
+    seconds: float,
+    *,
+    sessions: Collection[str],
+    find_last: Callable[[_Calls, float], Awaitable[access.RecordedCall | None]],
+) -> tuple[tuple[AffectedCalls, ...], int]:
     """Also returns the number of groups that were decided in time."""
-    affected: dict[tuple[str, str, AccessDecision], AffectedCalls] = {}
+    worse: list[tuple[_Calls, AccessDecision]] = []
     done, deadline = 0, anyio.current_time() + seconds
     while done < len(groups) and (not done or anyio.current_time() < deadline):
-        batch = groups[done : done + CALLS_PER_REQUEST]
-        results = await decide([group.any_call for group in batch])
-        worse = [(group, result) for group, result in zip(batch, results, strict=True) if _is_worse(result)]
-        of_last = await decide([group.last_call for group, _ in worse])
-        for (group, result), last in zip(worse, of_last, strict=True):
-            at = (group.last.principal or group.last_call.account, group.last_call.action_name, result.decision)
+        batch = [(group, group.possible_calls(sessions)) for group in groups[done : done + CALLS_PER_REQUEST]]
+        results = iter(await decide([call for _, calls in batch for call in calls]))
+        worse += ((group, found) for group, calls in batch if (found := _worse_decision(islice(results, len(calls)))))
+        done += len(batch)
+
+    # Finding a last call's record opens files, so it gets only the time that is left after every group is decided.
+    last_calls = [
+        None if decision.access == access.DENIED else await find_last(group, deadline - anyio.current_time())
+        for group, decision in worse
+    ]
+    of_last = iter(await decide([call for call in last_calls if call is not None]))
+    affected: dict[tuple[str, str, AccessDecision], AffectedCalls] = {}
+    for (group, of_all), call in zip(worse, last_calls, strict=True):
+        last = None if call is None else next(of_last)
+        decision = _worse_decision([last]) if last is not None and group.count == 1 else of_all
+        if decision is not None:
+            at = (group.last.principal or group.last_call.account, group.last_call.action_name, decision)
             known = affected.get(at) or AffectedCalls(
                 principal=at[0],
                 action=at[1],
                 count=0,
                 last_time=group.last.event_time,
                 last_event_id=group.last.event_id,
-                decision=result.decision,
-                is_last_denied=last.decision.access == access.DENIED,
+                decision=decision,
+                is_last_denied=(decision if last is None else last.decision).access == access.DENIED,
             )
             affected[at] = replace(known, count=known.count + group.count)
-        done += len(batch)
     return tuple(affected.values()), done
+
+
+def _worse_decision(of_possible_calls: Iterable[ActionAccess]) -> AccessDecision | None:
+    """Returns a group's decision after the change, if it may be worse than before."""
+    results = list(of_possible_calls)
+    worse = next((one.decision for one in results if _is_worse(one)), None)
+    if worse is not None and any(one.decision.access != worse.access for one in results):
+        return replace(worse, access=access.CONDITIONAL, conditions=(*worse.conditions, _BY_SESSION_NAME))
+    return worse
+
+
+async def _last_call(client: KeyClient, key_arn: str, group: _Calls, seconds: float) -> access.RecordedCall | None:
+    """Returns the group's last call with its recorded values, or None if its record isn't found in time."""
+    if not group.is_by_role:
+        return group.last_call
+    if seconds <= 0:
+        return None
+    by_id, second = LookupAttribute(attribute_key="EventId", attribute_value=group.last.event_id), group.last.event_time
+    request = LookupEventsRequest(key=key_arn, lookup_attributes=(by_id,), start_time=second, end_time=second)
+    found = await search_trail(lambda _node: client, request, count=1, seconds=seconds)
+    calls = (call for event in found.events for call in recorded_calls(json.loads(event.cloud_trail_event), key_arn))
+    return next((call for call in calls if call.action_name == group.last_call.action_name), None)
 
 
 async def _decide(
@@ -224,7 +313,7 @@ async def _decide(
         response = await client.preview_key_policy(
             key_id=key_arn,
             policy=policy,
-            calls=calls[len(decided) :],
+            calls=calls[len(decided) : len(decided) + CALLS_PER_REQUEST],
             with_alias=with_alias,
             without_alias=without_alias,
         )

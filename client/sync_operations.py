@@ -1401,6 +1401,8 @@ class SyncOperations(BlockingMethods[Operations]):
         interval_seconds: int | None = None,
         group_by_caller: bool | None = None,
         next_token: str | None = None,
+        group_by_role: bool | None = None,
+        no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.LookupEventsResponse:
         """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
@@ -1423,6 +1425,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 interval_seconds=interval_seconds,
                 group_by_caller=group_by_caller,
                 next_token=next_token,
+                group_by_role=group_by_role,
+                no_summaries=no_summaries,
                 timeout=timeout,
             ),
             timeout,

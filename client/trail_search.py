@@ -11,6 +11,7 @@ import anyio
 from msgspec.structs import asdict, replace
 
 from keycluster.client.operations import Operations
+from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.errors import UnsupportedOperationException
 from keycluster.cluster.wire.trail import (
     CallerEvents,
@@ -169,12 +170,27 @@ class CallerTotal:
 
 def by_caller(groups: Iterable[CallerEvents]) -> list[CallerTotal]:
     """Adds up the groups of each principal. Those with the most events come first."""
-    totals: dict[str, CallerTotal] = {}
+    return _totals(groups, lambda event: (event.principal or "",))
+
+
+def by_role(groups: Iterable[CallerEvents]) -> list[CallerTotal]:
+    """Like `by_caller`, but a role's sessions that the same caller started have one total, as `assumed-role/ROLE/*`."""
+    return _totals(groups, lambda event: (_any_session(event.principal or ""), *event.session_origin[:1]))
+
+
+def _any_session(principal: str) -> str:
+    is_session = principal.startswith("arn:") and resource_of(principal).startswith("assumed-role/")
+    return f"{principal.rpartition('/')[0]}/*" if is_session else principal
+
+
+def _totals(groups: Iterable[CallerEvents], caller_of: Callable[[TrailEvent], tuple[str, ...]]) -> list[CallerTotal]:
+    """`caller_of` returns the principal to show, followed by anything else that tells totals apart."""
+    totals: dict[tuple[str, ...], CallerTotal] = {}
     for group in groups:
-        principal, last_time = group.latest.principal or "", group.latest.event_time
-        total = totals.setdefault(principal, CallerTotal(principal, group.first_time, last_time))
+        caller, last_time = caller_of(group.latest), group.latest.event_time
+        total = totals.setdefault(caller, CallerTotal(caller[0], group.first_time, last_time))
         total.first_time, total.last_time = min(total.first_time, group.first_time), max(total.last_time, last_time)
         total.started_by.update(group.latest.session_origin[:1])
         total.errors += group.errors
         total.operations[group.latest.operation or group.latest.event_name] += group.events
-    return sorted(totals.values(), key=lambda total: (-total.events, total.principal))
+    return sorted(totals.values(), key=lambda total: (-total.events, total.principal, sorted(total.started_by)))

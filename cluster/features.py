@@ -658,6 +658,11 @@ EXCLUSIVE_RECOVERY: Final = Feature(
     details="the last field of RecoverAccessKey, and its response",
     fix="`access-key recover --deactivate-others`",
 )
+SEARCHES_BY_ROLE: Final = Feature(
+    since=6,
+    summary="`LookupEvents` can count a role's sessions as one caller.",
+    details="the page tokens of a search with `group_by_role`",
+)
 BOUNDED_CA_REPLACEMENTS: Final = Feature(
     since=6,
     summary="An access key with the scope `daily` can't replace the CAs' keys if that would drop a cross-certificate.",

@@ -233,7 +233,7 @@ class RecordedCall(Shape, frozen=True, kw_only=True):
 
     account: Annotated[str, Pattern(r"^[0-9]{12}$")]
     principal_id: Annotated[str, Length(1, 128), Pattern(r"^[A-Za-z0-9_+=,.@:-]+$")]
-    """The record's `userIdentity.principalId`."""
+    """The record's `userIdentity.principalId`. A role's id alone stands for any session that no policy names."""
     action_name: ActionText
     encryption_context: dict[str, str] | None = None
     """The request's encryption context. Absent if it is unknown, and empty if the request had none."""

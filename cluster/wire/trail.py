@@ -63,6 +63,11 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     """Returns `callers` instead of `events`."""
     next_token: str | None = None
     """The previous response's `next_token`. The filters must be the same."""
+    group_by_role: bool | None = None
+    """With `group_by_caller`: counts a role's sessions with the same origin as one caller. That is much faster, because
+    the trail's summaries have those counts. It is ignored before region version 6."""
+    no_summaries: bool | None = None
+    """Reads the trail's files instead of their summaries, which aren't signed."""
 
 
 class EventResource(Shape, frozen=True, kw_only=True):
@@ -111,6 +116,9 @@ class CallerEvents(Shape, frozen=True, kw_only=True):
     """The number of those events that have an error code."""
     first_time: UnixSeconds
     latest: TrailEvent
+    is_by_role: bool = False
+    """Whether `group_by_role` applied. If so, `latest` names no session, and its `cloud_trail_event` has only the
+    event's id, time, operation, caller and keys. Search for that id and time to get the whole record."""
 
 
 class EventCount(Shape, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from keycluster.cli.examples import examples_of
 from keycluster.cli.old_spellings import (
     ADDED_FLAGS,
     ADDED_IN_0_5,
+    ADDED_IN_0_6,
     IMPLIED_VERBS,
     NEW_COMMANDS,
     RENAMED_COMMANDS,
@@ -96,7 +97,8 @@ class Parser(argparse.ArgumentParser):
         if _name(self) in NEW_COMMANDS and option_string.startswith("--"):
             return []
         matches = super()._get_option_tuples(option_string)
-        matches = [match for match in matches if match[1] not in ADDED_IN_0_5.get(_name(self), ())] or matches
+        for added in (ADDED_IN_0_6, ADDED_IN_0_5):
+            matches = [match for match in matches if match[1] not in added.get(_name(self), ())] or matches
         new_spellings = (*RENAMED_FLAGS.get(_name(self), {}).values(), *ADDED_FLAGS.get(_name(self), ()))
         return [match for match in matches if match[1] not in new_spellings] or matches
 

@@ -166,7 +166,8 @@ class Candidates:
             return foreign_candidate(root(account, self._partition).arn, account, self._partition)
         unique_id, _, name = principal_id.partition(":")
         known = self._named.get(unique_id, "")
-        unknown = f"arn:{self._partition}:iam::{account}:{'role' if name else 'user'}/{unique_id}"
+        is_role = name or unique_id.startswith(IdentityKind.ROLE.value)
+        unknown = f"arn:{self._partition}:iam::{account}:{'role' if is_role else 'user'}/{unique_id}"
         return foreign_candidate(known if account_of(known) == account else unknown, principal_id, self._partition)
 
     def _own(self, identity: str) -> Candidate | None:

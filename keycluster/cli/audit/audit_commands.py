@@ -90,7 +90,18 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--until", type=end_of, dest="end", metavar="TIME", help="end date or time in UTC, inclusive, or an age"
     )
-    parser.add_argument("--by-caller", action="store_true", help="print each caller's totals instead of the records")
+    parser.add_argument(
+        "--by-caller",
+        action="store_true",
+        help="print each caller's totals instead of the records. The table groups sessions by role and origin; "
+        "--json lists each session, which takes a scan of the files",
+    )
+    parser.add_argument("--by-role", action="store_true", help="like --by-caller, but group sessions with --json too")
+    parser.add_argument(
+        "--no-summaries",
+        action="store_true",
+        help="read the trail's files instead of their summaries, which aren't signed. Slow: use it after a theft",
+    )
     parser.add_argument(
         "--oldest-first", action="store_true", help="list the oldest records first (default: newest first)"
     )
@@ -110,8 +121,10 @@ SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, verify.add_to)
 
 def _query(options: argparse.Namespace, output: Output) -> int:
     from keycluster.cli.audit.searches import search_files, search_region
-    from keycluster.client.trail_search import by_caller
+    from keycluster.client.trail_search import by_caller, by_role
 
+    options.by_role |= options.by_caller and not output.json
+    options.by_caller |= options.by_role
     request = _request(options)
     if options.succeeded and (options.refused or options.error):  # Released with status 0.
         print("keycluster: no record matches: a call that succeeded has no error", file=sys.stderr)
@@ -120,7 +133,7 @@ def _query(options: argparse.Namespace, output: Output) -> int:
     search = search_files if reads_files(options) else search_region
     outcome = search(options, request, limit, _record_printer() if output.json else None)
     if options.by_caller:
-        totals = by_caller(outcome.result.callers)
+        totals = (by_role if options.by_role else by_caller)(outcome.result.callers)
         _print_callers(totals[:limit], output)
         outcome = outcome._replace(has_more=len(totals[:limit]) < len(totals))
     elif not output.json:
@@ -168,6 +181,8 @@ def _request(options: argparse.Namespace) -> "LookupEventsRequest":
         custody_only=options.custody or None,
         hide_console_reads=options.hide_console_reads or None,
         group_by_caller=options.by_caller or None,
+        group_by_role=options.by_role or None,
+        no_summaries=options.no_summaries or None,
         start_time=None if start is None else float(min(max(start, 0), TIME_MAX)),
         end_time=None if end is None else float(min(max(end, 0), TIME_MAX)),
     )

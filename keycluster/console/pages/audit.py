@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from keycluster.client.command_lines import command
-from keycluster.client.trail_search import SearchResult, by_caller
+from keycluster.client.trail_search import CallerTotal, SearchResult, by_caller, by_role
 from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
 from keycluster.console.csv_export import csv_response, download
@@ -36,7 +36,7 @@ EXPORT_MAX: Final = 10_000
 EXPORT_S: Final = 30.0
 CALLER_COLUMNS: Final = ("principal", "events", "errors", "first", "last", "operations")
 RECORD_TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
-CALLERS_S: Final = 20.0
+CALLERS_S: Final = 30.0
 CALLERS_SHOWN: Final = 500
 TIMELINE_S: Final = 4.0
 TIMELINE_DEFAULT_S: Final = 86_400
@@ -174,8 +174,9 @@ def _subjects(event: TrailEvent) -> list[tuple[str, str]]:
 @SECTION.get("/audit/callers", scopes=SEARCH_SCOPES)
 async def callers(page: Page) -> Response:
     search = Search.of(page.query)
-    result = await search_for(page, replace(search.request, group_by_caller=True), seconds=CALLERS_S)
-    totals = by_caller(result.callers)
+    request = replace(search.request, group_by_caller=True, group_by_role=True)
+    result = await search_for(page, request, seconds=CALLERS_S)
+    totals = by_role(result.callers)
     return page.render(
         "audit/callers.html", search=search, result=result, totals=totals[:CALLERS_SHOWN], caller_count=len(totals)
     )
@@ -214,10 +215,15 @@ async def export(page: Page) -> Response:
     """Downloads the newest matches, or the callers' totals. The file's name says what is missing."""
     kind, search = page.query.choice("format", ("csv", "json"), "csv"), Search.of(page.query)
     request = replace(search.request, group_by_caller=search.is_by_caller and kind == "csv")
+    if request.group_by_caller and page.query.choice("by", ("session", "role"), "session") == "role":
+        request = replace(request, group_by_role=True)
     result = await search_for(page, request, count=EXPORT_MAX, seconds=EXPORT_S)
     found, name = result.events, _file_name(page, result, request)
+    if request.group_by_role:
+        roles = ((*_caller_row(total), *(total.started_by or [""])) for total in by_role(result.callers))
+        return csv_response(f"{name}-callers.csv", (*CALLER_COLUMNS, "started by"), roles)
     if request.group_by_caller:
-        return csv_response(f"{name}-callers.csv", CALLER_COLUMNS, _caller_rows(result))
+        return csv_response(f"{name}-callers.csv", CALLER_COLUMNS, map(_caller_row, by_caller(result.callers)))
     if kind == "json":
         records = ",\n".join(event.cloud_trail_event for event in found)
         return download(f"{name}.json", f'{{"Records":[\n{records}\n]}}\n', "application/json")
@@ -252,18 +258,15 @@ def _file_name(page: Page, result: SearchResult, request: LookupEventsRequest) -
     return name + ("-without-console-reads" if request.hide_console_reads else "")
 
 
-def _caller_rows(result: SearchResult) -> list[Sequence[object]]:
-    return [
-        (
-            total.principal,
-            total.events,
-            total.errors,
-            timestamp(total.first_time, RECORD_TIME),
-            timestamp(total.last_time, RECORD_TIME),
-            " ".join(f"{name}={count}" for name, count in total.operations.most_common()),
-        )
-        for total in by_caller(result.callers)
-    ]
+def _caller_row(total: CallerTotal) -> Sequence[object]:
+    return (
+        total.principal,
+        total.events,
+        total.errors,
+        timestamp(total.first_time, RECORD_TIME),
+        timestamp(total.last_time, RECORD_TIME),
+        " ".join(f"{name}={count}" for name, count in total.operations.most_common()),
+    )
 
 
 @SECTION.get("/audit/events/{event_id}", scopes=SEARCH_SCOPES)

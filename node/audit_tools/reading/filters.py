@@ -27,6 +27,7 @@ _NAME: Final = r"[\w+=,.@-]{1,64}"
 _ARN: Final = re.compile(r"arn:aws[a-z-]*:(?:iam|sts)::([0-9]{12}):(.+)")
 _USER_OR_ROLE: Final = re.compile(rf"(user|role)/(?:[!-~]+/)?({_NAME})", re.ASCII)
 _SESSION: Final = re.compile(rf"assumed-role/({_NAME}/{_NAME})", re.ASCII)
+_ALL_SESSIONS: Final = re.compile(rf"assumed-(role)/({_NAME})/\*", re.ASCII)
 _WORD: Final = re.compile(r"[\w+=,.@-]{1,128}", re.ASCII)
 ACCESS_KEY_ID: Final = re.compile(r"\w{16,128}", re.ASCII)
 _ALIAS: Final = re.compile(r"alias/[\w/:-]{1,250}", re.ASCII)
@@ -116,7 +117,7 @@ def caller_named(text: str) -> CallerFilter:
     account, name = ("", name) if arn is None else (arn[1], arn[2])
     if name == "root":
         return CallerFilter(account, ("root",), word=":root")
-    if found := _USER_OR_ROLE.fullmatch(name):
+    if found := _USER_OR_ROLE.fullmatch(name) or _ALL_SESSIONS.fullmatch(name):
         principal = f"user/{found[2]}" if found[1] == "user" else f"assumed-role/{found[2]}/"
         return CallerFilter(account, (principal,), word=found[2])
     if _SESSION.fullmatch(name):

@@ -74,6 +74,10 @@ def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail
     _check(request, results_max=RESULTS_MAX, attributes_max=ATTRIBUTES_MAX)
     if request.group_by_caller and request.interval_seconds:
         raise InvalidLookupAttributesException("GroupByCaller and IntervalSeconds can't be combined.")
+    if request.group_by_role and not request.group_by_caller:
+        raise InvalidLookupAttributesException("GroupByRole needs GroupByCaller.")
+    if call.node.region_record.version < features.SEARCHES_BY_ROLE.since:
+        request = replace(request, group_by_role=None)  # An older node may get the next page's token.
     page, aliases = _page(call, request, needs_all_files=False), cache(partial(_alias_of, call))
 
     def labelled(event: trail.TrailEvent) -> trail.TrailEvent:
@@ -175,7 +179,8 @@ def _page(call: Invocation, request: trail.LookupEventsRequest, *, needs_all_fil
     """Returns a page. Its token is authenticated together with the caller's account and the filters."""
     if request.event_category is not None:
         return trail.LookupEventsResponse(events=(), node=call.node.node)
-    filters = msgspec.msgpack.encode(replace(request, next_token=None, max_results=None))
+    # An older node drops `no_summaries`, and must accept the token. It never reads summaries anyway.
+    filters = msgspec.msgpack.encode(replace(request, next_token=None, max_results=None, no_summaries=None))
     listing = Listing(call.operation.name, call.caller, sha256(filters).hexdigest())
     node, _, cursor = _position(call, listing, request.next_token).partition(" ")
     request = replace(request, next_token=None, max_results=request.max_results or RESULTS_DEFAULT)
