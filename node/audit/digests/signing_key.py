@@ -63,9 +63,9 @@ def to_pem(public_key: bytes) -> bytes:
     return load_der_public_key(public_key).public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
 
-def public_key_name(region: str, fingerprint: str) -> str:
-    """Returns the public key's object name in the trail."""
-    return f"{PUBLIC_KEYS}/{region}/{fingerprint}.pem"
+def public_key_name(region: str, fingerprint: str, *, day: str = "") -> str:
+    """Returns the object name of the public key, or of its copy for a day."""
+    return "/".join(filter(None, (PUBLIC_KEYS, region, day, f"{fingerprint}.pem")))
 
 
 def new_digest_key(keyring: Keyring, generation: int, entropy: Entropy) -> CreateDigestKey:

@@ -34,6 +34,7 @@ from keycluster.cluster.schema.audit.digests import (
 )
 from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.records import Table, account_row, decode_record
+from keycluster.cluster.schema.region.clock import applied_time, precise_time
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.state_machine.audit.digests import files_of
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId
@@ -97,7 +98,8 @@ class DigestWriter:
         self._overdue_at = inf
         """The monotonic time from which digests are due even if cluster time is still in `_period`."""
         self._key: DigestKey | None = None
-        self._is_key_stored = False
+        self._key_stored_in: int | None = None
+        """The hour of cluster time in which this node last stored the public key."""
         self._turn = trio.Lock()
         self._key_turn = trio.Lock()
         self._heads_copied_to: bytes | None = None
@@ -255,14 +257,21 @@ class DigestWriter:
             return self._key
 
     async def _store_key(self, key: DigestKey) -> None:
-        """Stores the public key, which must be in the store before any digest."""
-        if not self._is_key_stored:
-            name = public_key_name(self._region().region, key.fingerprint)
+        """Stores the public key, which must be in the store before any digest, and as long as any.
+
+        A lifecycle rule expires it like any other object, so it is stored again every hour. Until then, or for ever if
+        the region has stopped, a bucket has a copy for each day, which expires with that day's digests.
+        """
+        region, now = self._region().region, self._consensus.cluster_time() or applied_time(self._consensus.view)
+        if (hour := now // (EVERY_S_MAX * SECOND)) == self._key_stored_in:
+            return
+        days = ("",) if self._place == FOLDERS else ("", precise_time(now).partition("T")[0])
+        for name in (public_key_name(region, key.fingerprint, day=day) for day in days):
             try:
                 await self._put(name, to_pem(key.public_key), {})
             except ObjectTaken:
                 log.warning("another file has the name of the digests' public key", name=name)
-            self._is_key_stored = True
+        self._key_stored_in = hour
 
     async def _await_final(self) -> None:
         if not await is_final(self._consensus):

@@ -5,6 +5,7 @@ directories, which together form the trail.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import date
 from typing import Final
 
@@ -84,6 +85,8 @@ class TrailFiles:
 def public_keys(sources: Iterable[Source]) -> Iterator[tuple[str, bytes]]:
     """Yields the name and content of each public key file that is stored with the trail. Raises OSError."""
     for source in sources:
-        for name in source.names([Span(f"{PUBLIC_KEYS}/")]):
-            if name.endswith(".pem"):
+        names = [name for name in source.names([Span(f"{PUBLIC_KEYS}/")]) if name.endswith(".pem")]
+        source.expect(names)
+        for name in names:
+            with suppress(FileNotFoundError):  # A daily copy has just expired.
                 yield name, source.read(name, KEY_BYTES_MAX)

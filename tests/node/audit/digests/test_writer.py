@@ -208,3 +208,25 @@ async def test_bucket_gets_each_signature_as_an_object_too() -> None:
         assert json.loads(objects.pop(name)[0]) == objects[name.removesuffix(METADATA_SUFFIX)][1]
     await region.maker(place=place).look()
     assert objects == expected
+
+
+@pytest.mark.parametrize("place", [writer.FOLDERS, TrailPlace("trail", "")], ids=["directory", "bucket"])
+async def test_the_public_key_outlives_a_lifecycle_rule(place: TrailPlace) -> None:
+    """It returns with the next digest. A bucket is never without it, even if no digest follows."""
+    region = SignedRegion()
+    maker, objects = region.maker(place=place), region.store.objects
+
+    async def sign_a_day(number: int) -> None:
+        region.announce(number)
+        region.machine.pass_time(DAY_S)
+        await maker.look()
+
+    await sign_a_day(1)
+    oldest = dict(objects)
+    name = min((name for name in oldest if name.endswith(".pem")), key=len)
+    await sign_a_day(2)
+    for expired in oldest:
+        del objects[expired]
+    assert place == writer.FOLDERS or oldest[name] in objects.values()
+    await sign_a_day(3)
+    assert objects[name] == oldest[name]
