@@ -668,6 +668,11 @@ BOUNDED_CA_REPLACEMENTS: Final = Feature(
     summary="An access key with the scope `daily` can't replace the CAs' keys if that would drop a cross-certificate.",
     fix="the limit on a daily key's replacements of the CAs",
 )
+KEY_INVENTORIES: Final = Feature(
+    since=6,
+    summary="Each account's audit trail lists its keys once a day, so that a bill needs no older records.",
+    details="the audit event `KeyInventory`",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -24,6 +24,7 @@ from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.drain import SpoolDrain
 from keycluster.node.audit.incidents import IncidentRecorder
+from keycluster.node.audit.key_inventory import InventoryRecorder
 from keycluster.node.audit.lookup_service import FAILED_TEXT, TrailLookup
 from keycluster.node.audit.spool_monitor import SpoolMonitor
 from keycluster.node.audit.stores import object_store, place_of
@@ -152,6 +153,9 @@ class NodeServices:
             members=lambda: len(list(load_members(consensus.view))),
         )
         self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
+        self._key_inventories = InventoryRecorder(
+            node=config.node, consensus=consensus, trail=server.trail, room=server.room
+        )
         self._delivery_reports = DeliveryReporter(
             node=config.node,
             consensus=consensus,
@@ -282,6 +286,7 @@ class NodeServices:
             ActorSpec("audit delivery reports", self._delivery_reports.run, OnFailure.RESTART),
             ActorSpec("audit lookup", self._lookup.run, OnFailure.RESTART),
             ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
+            ActorSpec("audit key inventories", self._key_inventories.run, OnFailure.RESTART),
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
             ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
             ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),

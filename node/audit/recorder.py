@@ -26,6 +26,7 @@ from keycluster.node.audit.copies import CopyLimit, OmittedCopy, tenants_copy
 from keycluster.node.audit.key_uses import USES, KeyUses
 from keycluster.node.audit.record import (
     BACKING_KEY,
+    INVENTORY,
     LOG_IN,
     MADE_UP,
     PARAMETERS,
@@ -211,6 +212,11 @@ class AuditRecorder:
     def note_region_event(self, name: str, *, event: bytes, time: int, shown: dict[str, Any]) -> None:
         """Records a region-wide event that has no command. `shown` becomes its `responseElements`."""
         self._put(self._new("", name, time=time, shown=shown, event=event, is_region=True), "")
+
+    def note_inventory(self, account: str, *, time: int, era: int, shown: dict[str, Any]) -> None:
+        """Records a part of an account's key inventory, which reflects the log up to the entry with this time."""
+        record = self._new(account, INVENTORY, time=time, era=era, is_applied=True, shown=shown, is_region=True)
+        self._put(record, account)
 
     def note_refusals(self, account: str, source: str, code: str, count: int) -> None:
         """Records the count of similar rejected requests, or of logins if `code` is empty."""

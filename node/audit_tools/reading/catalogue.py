@@ -27,6 +27,7 @@ OTHER_EVENTS: Final = frozenset(
         "AuditTrailGap",
         "AuditTrailFork",
         "ChangeSeals",
+        "KeyInventory",
         "Unknown",
     }
 )

@@ -178,6 +178,10 @@ class Additional(Struct, frozen=True, gc=False):
 
 class ServiceDetails(Struct, rename="camel", frozen=True, gc=False):
     rotation_type: str = ""
+    taken_at: Time | None = None
+    part: int = 0
+    parts: int = 0
+    """These three place a record in a key inventory (`inventories.py`)."""
 
 
 class Event(Struct, rename="camel", frozen=True, gc=False):

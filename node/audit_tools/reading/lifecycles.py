@@ -10,17 +10,20 @@ computed, and the totals of all months add up.
 A restore undoes the writes made after its backup. They count until the restore, and not afterwards.
 
 A deleted replica can be created again with the same id. Each of these lifecycles is billed like a separate key.
+
+A key's entry in an inventory replaces the records before it, which may have expired.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Final
 
 from keycluster.node.audit_tools.reading.events import CALL, Event
-from keycluster.node.audit_tools.reading.files import Period
-from keycluster.node.audit_tools.reading.restores import Restore, history_after, is_after
+from keycluster.node.audit_tools.reading.files import DATED, Period
+from keycluster.node.audit_tools.reading.inventories import ListedKey, Position, position_of
+from keycluster.node.audit_tools.reading.restores import Restore, known_after
 
 ROTATIONS_MAX: Final = 2
 """Number of a key's rotations that are billed. Further rotations are free."""
@@ -131,6 +134,10 @@ class Lifecycle:
         """Whether the key is deleted, or pending deletion."""
         return self._end() != _OPEN
 
+    def is_pending_at(self, time: datetime) -> bool:
+        """Whether a deletion that was scheduled by that full hour can still be cancelled."""
+        return not self.is_deleted and self._end() <= time
+
     def _end(self) -> datetime:
         """Returns the time at which billing for the key stopped.
 
@@ -159,15 +166,22 @@ class KeyHistory:
 
     events: list[Event]
     """The successful writes in `EVENTS` or `REPLAY`, in any order."""
+    listings: Mapping[int, tuple[ListedKey, Position] | None] = field(default_factory=dict)
+    """By number of restores: the key's entry in the nearest inventory, or None if that inventory lacks the key."""
+
+    @property
+    def is_listed(self) -> bool:
+        return any(self.listings.values())
 
     @property
     def created(self) -> datetime | None:
-        """The time of the first creation, or None if the key is older than the trail."""
+        """The time of the first creation, or None if the key is older than the records."""
         first = _split(self.events)[0].created
         return first and min(self._creations)
 
     def last_created(self, before: datetime) -> datetime | None:
-        return max((time for time in self._creations if time < before), default=None)
+        listed = (_moment(key.created) for key, _ in filter(None, self.listings.values()))
+        return max((time for time in (*self._creations, *listed) if time < before), default=None)
 
     @property
     def _creations(self) -> list[datetime]:
@@ -181,6 +195,8 @@ class KeyHistory:
 
     def hours(self, begin: datetime, end: datetime, restores: Sequence[Restore]) -> int:
         """Returns the billable hours between two full hours. The hour of a restore counts once."""
+        if not restores:
+            return sum(life.hours(begin, end) for life in self._lifecycles(restores, 0))
         known = [self._lifecycles(restores, count) for count in range(len(restores) + 1)]
         starts = [_NEVER, *(full_hour(restore.time) for restore in restores)]
         ends = [*(next_hour(restore.time) for restore in restores), _OPEN]
@@ -199,18 +215,36 @@ class KeyHistory:
         begun = [life for life in lives if (life.created or _NEVER) < before]
         return sum(moment < before for moment in begun[-1].rotated) if begun else 0
 
+    def may_gain_hours(self, end: datetime, restores: Sequence[Restore]) -> bool:
+        """Whether a later cancellation of the key's deletion would add billable hours before `end`."""
+        return any(life.is_pending_at(end) for life in self._lifecycles(restores, len(restores))[-1:])
+
     def _lifecycles(self, restores: Sequence[Restore], count: int) -> list[Lifecycle]:
         """Returns the lifecycles that the region knew after `count` restores: none if it didn't have the key."""
-        events = self.events
-        if count < len(restores):
-            events = [event for event in events if not is_after(event, restores[count])]
-        lives = _split(history_after(restores[:count], events))
-        return [life for life in lives if life.created is not None or self.created is None]
+        events = known_after(restores, count, self.events)
+        if listing := self.listings.get(count):
+            return _around(*listing, events)
+        if count in self.listings and self.is_listed:  # A restore has lost the key, or brought it back.
+            return [life for life in _split(events) if life.created is not None or life.has_ended]
+        return [life for life in _split(events) if life.created is not None or self.created is None]
 
 
-def _split(events: Sequence[Event]) -> list[Lifecycle]:
-    """Returns the lifecycles of one key id, oldest first. There is at least one."""
-    lives = [Lifecycle()]
+def _around(key: ListedKey, position: Position, events: Sequence[Event]) -> list[Lifecycle]:
+    """Returns the lifecycles of a key that an inventory lists as of `position`."""
+    *earlier, recorded = _split([event for event in events if position_of(event) <= position])
+    listed = Lifecycle(_moment(key.created), [*map(_moment, key.rotated)])
+    if key.pending_deletion:  # An inventory doesn't say since when. Without a record, that was before the oldest one.
+        listed.planned.append(max(recorded.planned, default=DATED))
+    return earlier + _split([event for event in events if position_of(event) > position], listed)
+
+
+def _moment(second: int) -> datetime:
+    return datetime.fromtimestamp(second, UTC)
+
+
+def _split(events: Sequence[Event], first: Lifecycle | None = None) -> list[Lifecycle]:
+    """Returns the lifecycles of one key id, oldest first. There is at least one. The events continue `first`."""
+    lives = [first or Lifecycle()]
     for event in sorted(events, key=lambda event: event.write_time):
         # Only a linked region reuses an id. A call's record may follow later ones, if they are from the same second.
         if event.event_name == "CreateKey" and event.event_type != CALL and lives[-1].has_ended:

@@ -51,6 +51,13 @@ def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) 
     return restore.write_time
 
 
+def known_after(restores: Sequence[Restore], count: int, events: Sequence[Event]) -> list[Event]:
+    """Returns the writes among `events` that were in force after the first `count` restores, and before the next."""
+    if count < len(restores):
+        events = [event for event in events if not is_after(event, restores[count])]
+    return history_after(restores[:count], events)
+
+
 def history_after(restores: Sequence[Restore], events: Sequence[Event]) -> list[Event]:
     """Returns the writes among `events` that none of `restores` undid."""
     if not restores:
