@@ -188,6 +188,8 @@ class GetUsageRequest(Shape, frozen=True, kw_only=True):
     """The number of `keys` in a page. The default is 50."""
     marker: Annotated[str, Length(1, 256)] | None = None
     """The previous response's `next_marker`."""
+    no_summaries: bool | None = None
+    """Counts the trail's files instead of their summaries, which aren't signed."""
 
 
 class OperationUsage(Shape, frozen=True, kw_only=True):

@@ -119,7 +119,7 @@ ADDED_IN_0_5: Final = {
     ),
 }
 """The same for release 0.5.0. These also give way to `ADDED_FLAGS`, which release 0.4.0 had."""
-ADDED_IN_0_6: Final = {"audit query": ("--by-role", "--no-summaries")}
+ADDED_IN_0_6: Final = {"audit query": ("--by-role", "--no-summaries"), "audit usage": ("--no-summaries",)}
 """The same for release 0.6.0."""
 
 NEW_COMMANDS: Final = frozenset(

@@ -65,6 +65,7 @@ class CountUsage(Message, frozen=True):
     now: float
     parts: tuple[str, ...]
     may_refresh: bool
+    no_summaries: bool = False
 
 
 class NewestDigest(Struct, frozen=True, array_like=True):

@@ -106,6 +106,7 @@ class _Report:
     progress: Progress = field(default_factory=lambda: Progress(0, 0))
 
 
+_ReportName = tuple[str, type, bool]
 _QueuedSearch = tuple[Search, float, PendingReply[Reply]]
 """A search, its time of arrival, and its result."""
 
@@ -126,9 +127,9 @@ class TrailLookup:
             REPORTS_WAITING_MAX
         )
         self._locks = WeakValueDictionary[tuple[str, str], trio.Lock]()
-        self._reports: dict[tuple[str, type], _Report] = {}
+        self._reports: dict[_ReportName, _Report] = {}
         """The reports by account and kind, least recently used first."""
-        self._paused_until: dict[tuple[str, type], float] = {}
+        self._paused_until: dict[_ReportName, float] = {}
         """The earliest start of the next report, by account and kind. It outlasts a replaced or evicted report."""
         self._report_slots = trio.Semaphore(limits.reports)
 
@@ -208,7 +209,7 @@ class TrailLookup:
         own_files_only = self._own_files_only()
         if isinstance(question, Verify) and own_files_only:  # Other nodes' files would be reported as missing.
             raise OperationNotPermittedException(OWN_FILES_TEXT)
-        name, days = (question.account, type(question)), _days_of(question)
+        name, days = _name_of(question), _days_of(question)
         report = self._reports[name] = self._reports.pop(name, _Report(days))
         may_refresh = isinstance(question, Verify) or question.may_refresh
         now = trio.current_time()
@@ -248,7 +249,7 @@ class TrailLookup:
             ended = trio.current_time()
             pause = max(FRESH_S_MIN, FRESH_FACTOR * (ended - begun))
             self._paused_until = {name: until for name, until in self._paused_until.items() if until > ended}
-            self._paused_until[question.account, type(question)] = ended + pause
+            self._paused_until[_name_of(question)] = ended + pause
             if isinstance(outcome, Failed):
                 log.warning("an audit report failed", account=question.account, why=outcome.detail or outcome.message)
                 report.failure, report.parts, report.computed_at = outcome, {}, None
@@ -290,6 +291,11 @@ class TrailLookup:
             if excess > 0 and report.running is None:
                 excess -= report.size
                 del self._reports[name]
+
+
+def _name_of(question: CountUsage | Verify) -> _ReportName:
+    """A caller who distrusts summaries must not get a cached report that was counted from them."""
+    return question.account, type(question), isinstance(question, CountUsage) and question.no_summaries
 
 
 def _days_of(question: CountUsage | Verify) -> int:

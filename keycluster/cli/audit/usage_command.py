@@ -43,6 +43,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="FILE",
         help="calculate the cost from this price file (default for a region: its own prices)",
     )
+    parser.add_argument(
+        "--no-summaries",
+        action="store_true",
+        help="count the trail's files instead of their summaries, which aren't signed. Slow",
+    )
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--csv", action="store_true", help="print CSV")
     form.add_argument("--json", action="store_true", help="print JSON")

@@ -66,7 +66,7 @@ def fetch_usage(options: argparse.Namespace) -> Report:
         if options.account not in (None, account):
             hint = "another account's usage needs the trail's files: give PLACE"
             raise CommandFailed(f"the access key belongs to account {account}", hint=hint, status=MISTAKEN)
-        return account, *await _all_pages(client, options.month and str(options.month))
+        return account, *await _all_pages(client, options.month and str(options.month), options.no_summaries or None)
 
     account, report, keys = with_client(options, act)
     status = report.status
@@ -81,19 +81,25 @@ def fetch_usage(options: argparse.Namespace) -> Report:
     return Report(_usage_of(account, Month.parse(report.month), keys), bill, remarks, {}, report.unreadable_files)
 
 
-async def _all_pages(client: "KeyClient", month: str | None) -> tuple[GetUsageResponse, list[KeyUsage]]:
+async def _all_pages(
+    client: "KeyClient", month: str | None, no_summaries: bool | None
+) -> tuple[GetUsageResponse, list[KeyUsage]]:
     """Waits for the report that the node is computing, if any: its cached one may be days old."""
-    report = await client.get_usage(month=month, limit=KEYS_PER_CALL)
+    report = await client.get_usage(month=month, no_summaries=no_summaries, limit=KEYS_PER_CALL)
     node = client.at(report.status.node)
     with file_progress("counting", None, prints=False) as show:
         while report.status.is_running or report.status.computed_at is None:
             show(report.status.files_read)
             await anyio.sleep(POLL_S)
-            report = await node.get_usage(month=month, limit=KEYS_PER_CALL)
+            report = await node.get_usage(month=month, no_summaries=no_summaries, limit=KEYS_PER_CALL)
     keys = list(report.keys)
     if report.next_marker is not None:
         async for page in node.paginate(
-            node.get_usage, month=report.month, limit=KEYS_PER_CALL, marker=report.next_marker
+            node.get_usage,
+            month=report.month,
+            no_summaries=no_summaries,
+            limit=KEYS_PER_CALL,
+            marker=report.next_marker,
         ):
             keys += page.keys
     return report, keys

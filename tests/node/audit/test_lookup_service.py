@@ -106,6 +106,13 @@ async def test_polling_gets_the_cached_report_and_recomputes_it_rarely(autojump_
     assert msgspec.msgpack.decode(other, type=ReportParts).status.computed_at is None
 
 
+async def test_a_report_from_summaries_is_not_served_to_a_caller_who_refuses_them(autojump_clock):
+    async with running() as (_, ask):
+        await ask(messages.CountUsage("a", 1.0, (), may_refresh=True))
+        answer = await ask(messages.CountUsage("a", 2.0, (), may_refresh=True, no_summaries=True))
+    assert msgspec.msgpack.decode(answer, type=ReportParts).status.computed_at == 2.0
+
+
 @pytest.mark.parametrize("cache_bytes", [1 << 20, 0], ids=["cached", "evicted"])
 async def test_neither_other_days_nor_eviction_shortens_the_pause(autojump_clock, cache_bytes):
     async def status(account, days):

@@ -26,7 +26,13 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
     offset_text, _, version = position.partition(" ")
     offset = int(offset_text)
     part, first = divmod(offset, KEYS_PER_PART)
-    query = CountUsage(call.caller.account, now, (month, f"{month}/{part}"), may_refresh=request.marker is None)
+    query = CountUsage(
+        call.caller.account,
+        now,
+        (month, f"{month}/{part}"),
+        may_refresh=request.marker is None,
+        no_summaries=bool(request.no_summaries),
+    )
     report = read_trail(call, query, ReportParts)
     if version and version != f"{report.status.computed_at}":
         raise InvalidMarkerException("The report has been replaced, or is at another node. Start at the first page.")
