@@ -1420,10 +1420,11 @@ class Operations(Calls):
         month: str | None = None,
         limit: int | None = None,
         marker: str | None = None,
+        no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's calls, key-hours and costs by month."""
-        request = trail.GetUsageRequest(month=month, limit=limit, marker=marker)
+        request = trail.GetUsageRequest(month=month, limit=limit, marker=marker, no_summaries=no_summaries)
         return await self._call(_GET_USAGE, request, timeout)
 
     async def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:

@@ -1438,11 +1438,15 @@ class SyncOperations(BlockingMethods[Operations]):
         month: str | None = None,
         limit: int | None = None,
         marker: str | None = None,
+        no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's calls, key-hours and costs by month."""
         return self._run(
-            lambda client: client.get_usage(month=month, limit=limit, marker=marker, timeout=timeout), timeout
+            lambda client: client.get_usage(
+                month=month, limit=limit, marker=marker, no_summaries=no_summaries, timeout=timeout
+            ),
+            timeout,
         )
 
     def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
