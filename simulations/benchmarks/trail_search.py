@@ -30,7 +30,7 @@ from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.query import Query
 from keycluster.node.audit_tools.reading.query import search as search_trail
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import count_usage
+from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
 
 ACCOUNT: Final = "111122223333"
 REGION: Final = "us-east-1"
@@ -118,9 +118,10 @@ def search(files: Sequence[TrailFile], question: Query) -> int:
 
 
 def count(files: Sequence[TrailFile]) -> int:
-    """Does the work of `keycluster audit usage`."""
+    """Does the work of `keycluster audit usage --no-summaries`."""
     month = Month(BEGIN)
-    usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=SilentReporter())
+    trail = BilledTrail([files[0].source], ACCOUNT, SilentReporter(), uses_summaries=False)
+    usage = count_usage(trail, month=month, now=month.end)
     return sum(one.calls for one in usage.calls)
 
 

@@ -107,7 +107,7 @@ def test_a_damaged_file_is_named(trail: Path, tmp_path: Path, capsys: pytest.Cap
         assert said.count("\n") == 2
         assert f"{path}: its end is missing" in said
     for form in ([], ["--json"], ["--csv"]):
-        assert run("usage", trail, "--account", ACCOUNT, "--month", "2025-12", *form) == 1
+        assert run("usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--no-summaries", *form) == 1
         assert str(path) in capsys.readouterr().err
 
 

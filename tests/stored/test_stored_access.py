@@ -10,10 +10,9 @@ import trio
 
 from keycluster import KeyClient, errors
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import count_usage
+from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
 from tests.support.node.audit_tools.reading.delivered import Heard
 from tests.support.stored.access import (
     ACCOUNT,
@@ -144,9 +143,9 @@ async def check_dropped_replica(access: Access, region: StoredRegion, linked: St
 
 def test_multi_region_keys_in_the_trail_are_billed(region: StoredRegion) -> None:
     access = access_of(region)
-    files = list_files([DirectorySource(region.folder / TRAIL)], account=ACCOUNT)
+    trail = BilledTrail([DirectorySource(region.folder / TRAIL)], ACCOUNT, Heard())
     month = Month.parse(time.strftime("%Y-%m", time.gmtime(access.time)))
-    usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=Heard())
+    usage = count_usage(trail, month=month, now=month.end)
     assert {access.primary.key_id, access.replica.key_id} <= {billed.key.key_id for billed in usage.keys}
 
 

@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import anyio
 
 from keycluster.cli.common.connection import with_client
-from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.progress import file_progress
-from keycluster.cli.common.trail_files import MISTAKEN, ReadProgress, listing, open_sources, readings
+from keycluster.cli.common.trail_files import MISTAKEN, open_sources, readings
 from keycluster.cluster.wire.trail import GetUsageResponse, KeyUsage
-from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Line
-from keycluster.node.audit_tools.reading.restores import find_restores
-from keycluster.node.audit_tools.reading.usage import CallCount, Key, KeyHours, Usage, count_usage
+from keycluster.node.audit_tools.reading.scratch import ScratchFailed
+from keycluster.node.audit_tools.reading.usage import BilledTrail, CallCount, Key, KeyHours, Usage, count_usage
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -41,15 +40,14 @@ def count_files(options: argparse.Namespace) -> Report:
         raise CommandFailed("--account is required with PLACE", status=MISTAKEN)
     now = datetime.now(UTC)
     month = options.month or Month.parse(f"{now:%Y-%m}")
-    with open_sources(options.places) as sources:
-        with listing() as listed:
-            files = list_files(sources, account=options.account, period=Period(DATED, ALWAYS.end), listed=listed)
-            restores = find_restores(sources, earlier := ReadProgress(lambda _done: None))
-        with readings(len(files)) as reading:
-            reading.unreadable |= earlier.unreadable
-            usage = count_usage(
-                files, account=options.account, month=month, now=now, reporter=reading, restores=restores
-            )
+    with open_sources(options.places) as sources, readings(None) as reading:
+        trail = BilledTrail(sources, options.account, reading, uses_summaries=not options.no_summaries)
+        try:
+            usage = count_usage(trail, month=month, now=now)
+        except ScratchFailed as error:
+            raise CommandFailed(str(error)) from None
+        except OSError as error:
+            raise CommandFailed(reason(error), status=MISTAKEN) from None
     damage = [f"{len(reading.unreadable)} files can't be read, so their records aren't counted"]
     return Report(
         usage,

@@ -44,7 +44,7 @@ from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.events import decode_events
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
-from keycluster.node.audit_tools.reading.scratch import ScratchFailed, SortedTable, open_scratch
+from keycluster.node.audit_tools.reading.scratch import ScratchFailed, open_scratch
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
 from keycluster.node.system.helper_process import has_message, receive_message, send_message, yield_to_node
 
@@ -88,6 +88,9 @@ class ReportProgress:
     def reads(self, file: TrailFile) -> None:
         self._read += 1
         self.update(self._read, self._total)
+
+    def expects(self, files: int) -> None:
+        self._total = self._read + files
 
     def cannot_read(self, file: TrailFile, why: str) -> None:
         self.unreadable += 1
@@ -187,24 +190,16 @@ class Worker:
     def _count_usage(self, task: Task, asked: CountUsage) -> Reply:
         from keycluster.node.audit_tools.lookup.usage_report import usage_report  # noqa: PLC0415
         from keycluster.node.audit_tools.reading.prices import PricesMalformed, load_prices  # noqa: PLC0415
-        from keycluster.node.audit_tools.reading.restores import find_restores  # noqa: PLC0415
+        from keycluster.node.audit_tools.reading.usage import BilledTrail  # noqa: PLC0415
 
         try:
             prices = load_prices(Path(os.fsdecode(task.prices))) if task.prices else None
         except (OSError, PricesMalformed) as error:
             return Failed(OperationNotPermittedException.code, PRICES_TEXT, str(error))
-        source = self._open(task.store)
-        restores = [one for one in find_restores([source], ReportProgress()) if one.region == task.region]
+        sources, progress = [self._open(task.store)], ReportProgress()
+        trail = BilledTrail(sources, asked.account, progress, task.region, not asked.no_summaries, progress.expects)
         with open_scratch() as scratch:
-            listed = SortedTable(scratch, "files", tuple[str, datetime])
-            for day in AccountFiles(source, task.region, asked.account).by_day(date(1970, 1, 1), date.max):
-                for file in day:
-                    listed.add((file.name, file.newest), (-len(listed), 0))
-            files = (TrailFile(source, name, newest) for name, newest in listed)
-            progress, now = ReportProgress(len(listed)), datetime.fromtimestamp(asked.now, UTC)
-            for name, part in usage_report(
-                files, scratch, account=asked.account, now=now, prices=prices, restores=restores, reporter=progress
-            ):
+            for name, part in usage_report(trail, scratch, now=datetime.fromtimestamp(asked.now, UTC), prices=prices):
                 if progress.unreadable and isinstance(part, GetUsageResponse):
                     remark = f"{progress.unreadable:,} files can't be read: their calls are missing"
                     _send_part(

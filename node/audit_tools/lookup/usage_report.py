@@ -12,12 +12,11 @@ import apsw
 
 from keycluster.cluster.wire import trail
 from keycluster.node.audit.lookup_messages import KEYS_PER_PART
-from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, batched
+from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Prices, families_by_operation, make_bill
-from keycluster.node.audit_tools.reading.restores import Restore
 from keycluster.node.audit_tools.reading.scratch import SortedTable
-from keycluster.node.audit_tools.reading.usage import CallCount, KeyHours, Usage, count_months
+from keycluster.node.audit_tools.reading.usage import BilledTrail, CallCount, KeyHours, Usage, count_months
 
 MONTHS: Final = 12
 SHARE_DECIMALS: Final = 4
@@ -25,23 +24,14 @@ SHARE_DECIMALS: Final = 4
 
 
 def usage_report(
-    files: Iterable[TrailFile],
-    scratch: apsw.Connection,
-    *,
-    account: str,
-    now: datetime,
-    prices: Prices | None,
-    restores: Sequence[Restore],
-    reporter: Reporter,
+    billed: BilledTrail, scratch: apsw.Connection, *, now: datetime, prices: Prices | None
 ) -> Iterator[tuple[str, object]]:
     """Yields the report's parts with their names (`lookup_messages.CountUsage`)."""
     months = [Month.parse(f"{now:%Y-%m}")]
     while len(months) < MONTHS:
         months.insert(0, Month.parse(f"{months[0].begin - timedelta(days=1):%Y-%m}"))
     totals, details = [], []
-    for usage in count_months(
-        files, scratch, account=account, months=months, now=now, reporter=reporter, restores=restores
-    ):
+    for usage in count_months(billed, scratch, months=months, now=now):
         costs = _Costs(usage, prices)
         keys = SortedTable(scratch, "report", trail.KeyUsage)
         for row in _by_key(usage, costs):

@@ -1,6 +1,6 @@
 """Finds and reads an account's inventories: the daily records of its keys (`node/audit/key_inventory.py`)."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Final
@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from keycluster.node.audit.record import INVENTORY
 from keycluster.node.audit_tools.reading.events import CALL, Event, decode_event, is_plain, split_records
-from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile, read_parts
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.restores import Restore, known_after
 
 PARTS_MAX: Final = 1 << 20
@@ -52,19 +52,15 @@ class Inventory:
     last: Event
     found: int = 0
     """A bitmap of their numbers."""
-    files: dict[TrailFile, None] = field(default_factory=dict)
+    files: set[TrailFile] = field(default_factory=set)
 
     @property
     def is_complete(self) -> bool:
         details = self.last.service_event_details
         return details is not None and details.parts == self.found.bit_count() == self.found.bit_length()
 
-    def read(self, reporter: Reporter) -> Iterator[tuple[ListedKey, Position]]:
-        """Yields each key with the newest write that its entry reflects. A redelivered part's keys are repeated."""
-        for _, keys in read_parts(list(self.files), self._decode, reporter):
-            yield from keys
-
-    def _decode(self, _file: TrailFile, content: bytes) -> list[tuple[ListedKey, Position]]:
+    def decode(self, _file: TrailFile, content: bytes) -> list[tuple[ListedKey, Position]]:
+        """Returns this inventory's keys in a log file's JSON, each with the newest write that its entry reflects."""
         keys: list[tuple[ListedKey, Position]] = []
         for text in split_records(content) if _WORD in content or not is_plain(content) else ():
             event = decode_event(text)
@@ -89,7 +85,7 @@ class Inventories:
             return
         inventory = self._found.setdefault(name, Inventory(event, event))
         inventory.found |= 1 << details.part - 1
-        inventory.files[file] = None
+        inventory.files.add(file)
         if details.part == 1:
             inventory.first = event
         if details.parts:

@@ -27,8 +27,9 @@ from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.text import read_text
 from keycluster.node.audit.record import REFUSALS
+from keycluster.node.audit_tools.reading.call_counts import NO_OPERATION
 from keycluster.node.audit_tools.reading.filters import NeverMatches, operations_named
-from keycluster.node.audit_tools.reading.usage import NO_OPERATION, Usage
+from keycluster.node.audit_tools.reading.usage import Usage
 
 PRICES_BYTES_MAX: Final = 65_536
 PRICE_MAX: Final = 1_000_000_000

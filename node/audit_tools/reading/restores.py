@@ -1,13 +1,12 @@
-"""Finds a trail's restores. Each one undoes the writes that were made after its backup."""
+"""A trail's restores. Each one undoes the writes that were made after its backup."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.events import Event
-from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, Reporter, list_files
+from keycluster.node.audit_tools.reading.files import DATED, Period, Reporter, list_files
 from keycluster.node.audit_tools.reading.query import Query, search
 from keycluster.node.audit_tools.reading.sources import Source
 
@@ -27,16 +26,11 @@ class Restore:
     """Whether the record lacked `backup_time`, so that the time of the last backup before the restore is used."""
 
 
-def find_restores(sources: Sequence[Source], reporter: Reporter) -> list[Restore]:
-    """Returns all restores, oldest first. Raises OSError."""
-    files = list_files(sources, account=REGION_ACCOUNT, period=Period(DATED, ALWAYS.end))
-    records = list(search(files, Query(operation="RestoreRegion"), newest_first=False, reporter=reporter))
-    restores = []
-    for event in (record.event for record in records):
-        stated = None if event.response_elements is None else event.response_elements.backup_time
-        backup_time = stated or _last_backup(sources, event, reporter)
-        restores.append(Restore(event.aws_region, event.write_time, backup_time, is_assumed=stated is None))
-    return restores
+def restore_of(event: Event, sources: Sequence[Source], reporter: Reporter) -> Restore:
+    """Returns the restore that a RestoreRegion record describes. Raises OSError."""
+    stated = None if event.response_elements is None else event.response_elements.backup_time
+    backup_time = stated or _last_backup(sources, event, reporter)
+    return Restore(event.aws_region, event.write_time, backup_time, is_assumed=stated is None)
 
 
 def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) -> datetime:

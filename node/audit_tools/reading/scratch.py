@@ -6,10 +6,13 @@ They are tables of a temporary SQLite database. SQLite creates its file only whe
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from hashlib import blake2b
 from typing import Final, Generic, TypeVar
 
 import apsw
 import msgspec
+
+from keycluster.node.audit_tools.reading.events import SeenEvents
 
 T = TypeVar("T")
 
@@ -35,6 +38,21 @@ def open_scratch() -> Iterator[apsw.Connection]:
             yield scratch
     except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
         raise ScratchFailed(f"a temporary file in TMPDIR or /var/tmp can't be written: {error}") from None
+
+
+class ScratchSeenEvents(SeenEvents):
+    """Keeps the ids that fit no bitmap, which are those of writes, in the scratch database."""
+
+    def __init__(self, scratch: apsw.Connection, name: str) -> None:
+        super().__init__()
+        self._scratch = scratch
+        self._name = name
+        scratch.execute("CREATE TABLE IF NOT EXISTS seen (id PRIMARY KEY) WITHOUT ROWID")
+
+    def is_new(self, event_id: str) -> bool:
+        digest = blake2b(f"{self._name} {event_id}".encode(), digest_size=16).digest()
+        self._scratch.execute("INSERT OR IGNORE INTO seen VALUES (?)", (digest,))
+        return self._scratch.changes() > 0
 
 
 class SortedTable(Generic[T]):

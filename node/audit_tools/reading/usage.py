@@ -1,51 +1,39 @@
 """Counts an account's usage in a month: its calls and its key-hours.
 
-A call counts for the account that made it. Operator calls and logins aren't usage. Throttled calls have one record a
-minute, which gives their number. A key's billable hours depend on its whole lifecycle, so all of the account's files
-are read; those from other months are decoded only if they contain lifecycle events. Everything that grows with
-the number of keys or writes is kept in a scratch database.
+Calls come from the month's summaries (`call_counts.py`). Key-hours also need records from before and after the month
+(`key_records.py`), and those days are read only as far as necessary. Everything that grows with the number of keys or
+writes is kept in a scratch database.
 """
 
-import heapq
-from bisect import bisect_right
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
-from hashlib import blake2b
-from itertools import groupby
-from operator import itemgetter
+from datetime import date, datetime
+from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import apsw
 
-from keycluster.cluster.schema.iam.services import is_managed
-from keycluster.cluster.schema.limits import RESERVED_ALIAS_PREFIX
-from keycluster.cluster.wire.arn import resource_of
-from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
-from keycluster.node.audit.cloudtrail import KMS
-from keycluster.node.audit.record import REFUSALS
-from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, decode_events, is_plain
-from keycluster.node.audit_tools.reading.files import Period, Reporter, TrailFile, batched, read_parts
-from keycluster.node.audit_tools.reading.lifecycles import EVENTS, REPLAY, KeyHistory, Month, full_hour, next_hour
-from keycluster.node.audit_tools.reading.restores import Restore
-from keycluster.node.audit_tools.reading.scratch import SortedTable, open_scratch
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
+from keycluster.node.audit.summaries.content import Section
+from keycluster.node.audit_tools.reading.call_counts import CallCounts
+from keycluster.node.audit_tools.reading.events import Event, decode_events
+from keycluster.node.audit_tools.reading.files import FILE_SPAN, Period, Reporter, TrailFile, batched, read_parts
+from keycluster.node.audit_tools.reading.inventories import Inventory, ListedKey, Position
+from keycluster.node.audit_tools.reading.key_records import KeyRecords
+from keycluster.node.audit_tools.reading.lifecycles import Month, full_hour, next_hour
+from keycluster.node.audit_tools.reading.restores import Restore, restore_of
+from keycluster.node.audit_tools.reading.scratch import ScratchSeenEvents, SortedTable, open_scratch
+from keycluster.node.audit_tools.reading.sources import Source
+from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader
+from keycluster.node.audit_tools.reading.trail_days import TrailDays, regions_of
 
-UNKNOWN_OPERATION: Final = "UnknownOperationException"
-NO_OPERATION: Final = "Unknown"
-"""The name under which all unknown operations are counted, since callers can invent any number of names."""
+LATER_DAYS: Final = 8
+"""The days after a month are read this many at a time, because deciding whether to go on examines every key."""
 
-OF_KEYS_THAT_EXIST: Final = frozenset({"", DisabledException.code, KMSInvalidStateException.code})
-"""The error codes ("" for success) that prove that a call's key exists. Calls with other errors may name any number of
-nonexistent keys."""
-
-COUNTERS_MAX: Final = 20_000
-"""The number of counters in memory at which they are added to those in the scratch database."""
-FILES_PER_BATCH: Final = 1_000
-
+_FOR_KEYS: Final = frozenset({Section.LIFECYCLES, Section.INVENTORIES})
+_FOR_CALLS: Final = _FOR_KEYS | {Section.READS, Section.NAMES, Section.OTHERS}
 _TIME: Final = "%Y-%m-%d %H:%M UTC"
-
-_WORDS: Final = tuple(f'"{name}"'.encode() for name in sorted({*EVENTS, REPLAY}))
 
 
 class Key(NamedTuple):
@@ -90,7 +78,10 @@ class Usage:
     keys: Iterable[KeyHours]
     """`calls` and `keys` are sorted by key, and can be iterated repeatedly."""
     restores: Sequence[Restore] = ()
-    """Restores before the month's end."""
+    """Restores before the month's end, and after the inventory from before the month if there is one."""
+    has_inventory: bool = False
+    has_earlier_inventory: bool = False
+    """Whether the key-hours rest on an inventory, and on one from before the month."""
 
     @property
     def key_hours(self) -> int:
@@ -111,6 +102,11 @@ class Usage:
                 f"{restore.region} was restored at {restore.time:{_TIME}} to its state of "
                 f"{restore.backup_time:{_TIME}}{assumed}: from then on, keys count as that state has them"
             )
+        if self.has_earlier_inventory:
+            return
+        if self.has_inventory:
+            yield f"keys whose deletion was scheduled before the oldest file ({self.oldest:{_TIME}}) aren't counted"
+            return
         older = sum(key.created is None for key in self.keys)
         yield (
             f"keys from before the oldest file ({self.oldest:{_TIME}}) count only if a record names them, and without "
@@ -118,200 +114,140 @@ class Usage:
         )
 
 
-def count_usage(
-    files: Sequence[TrailFile],
-    *,
-    account: str,
-    month: Month,
-    now: datetime,
-    reporter: Reporter,
-    restores: Sequence[Restore] = (),
-) -> Usage:
-    """Counts an account's usage in a month. `files` are all of its files, sorted as `list_files` sorts them.
+@dataclass(frozen=True, slots=True)
+class BilledTrail:
+    """An account's trail, and how to read it."""
 
-    `restores` is the result of `find_restores`, since restores aren't recorded in the account's own files.
-    """
+    sources: Sequence[Source]
+    account: str
+    reporter: Reporter
+    region: str = ""
+    """Empty for all regions."""
+    uses_summaries: bool = True
+    expects: Callable[[int], object] = lambda _files: None
+    """A progress callback. It receives estimates of the number of files that remain to be read."""
+
+
+def count_usage(trail: BilledTrail, *, month: Month, now: datetime) -> Usage:
+    """Counts an account's usage in a month. Raises OSError."""
     with open_scratch() as scratch:
-        [usage] = count_months(
-            files, scratch, account=account, months=[month], now=now, reporter=reporter, restores=restores
-        )
+        [usage] = count_months(trail, scratch, months=[month], now=now)
         return replace(usage, calls=list(usage.calls), keys=list(usage.keys))
 
 
 def count_months(
-    files: Iterable[TrailFile],
-    scratch: apsw.Connection,
-    *,
-    account: str,
-    months: Sequence[Month],
-    now: datetime,
-    reporter: Reporter,
-    restores: Sequence[Restore] = (),
+    trail: BilledTrail, scratch: apsw.Connection, *, months: Sequence[Month], now: datetime
 ) -> Iterator[Usage]:
-    """Like `count_usage`, for consecutive months, oldest first. Each file is read once.
+    """Like `count_usage`, for consecutive months, oldest first.
 
     A month's `calls` and `keys` are in `scratch`, and are valid until the next month is yielded.
     """
-    counter = _Counter(account, months, scratch)
-    oldest: datetime | None = None
-    for batch in batched(files, FILES_PER_BATCH):
-        oldest = oldest or batch[0].newest
-        for _ in read_parts(batch, counter.count, reporter):
-            pass
-    counter.flush()
+    counts = CallCounts(trail.account, scratch)
+    names = [trail.region] if trail.region else regions_of(trail.sources, trail.account)
+    regions = [one for name in names if (one := _RegionReader(trail, name, scratch)).oldest]
+    for region in regions:
+        region.read(months, counts)
+    counts.flush()
+    oldest = min((region.oldest for region in regions if region.oldest), default=None)
+
     for month in months:
         until = min(month.end, next_hour(now))
-        keys = counter.keys(month, oldest, until, restores)
-        before_end = [restore for restore in restores if restore.time < month.end]
-        yield Usage(account, month, until, oldest, counter.calls(month), keys, before_end)
-
-
-class _ScratchSeenEvents(SeenEvents):
-    """Keeps the ids that fit no bitmap, which are those of writes, in the scratch database."""
-
-    def __init__(self, scratch: apsw.Connection) -> None:
-        super().__init__()
-        self._scratch = scratch
-        scratch.execute("CREATE TABLE seen (id PRIMARY KEY) WITHOUT ROWID")
-
-    def is_new(self, event_id: str) -> bool:
-        digest = blake2b(event_id.encode(), digest_size=16).digest()
-        self._scratch.execute("INSERT OR IGNORE INTO seen VALUES (?)", (digest,))
-        return self._scratch.changes() > 0
-
-
-@dataclass(slots=True)
-class _Counts:
-    """A month's calls of one operation with one key."""
-
-    calls: int = 0
-    refused: int = 0
-    key_exists: bool = False
-    """Whether a call proves that the key exists."""
-    is_managed: bool = False
-    """Whether such a call named the key as AWS managed."""
-
-
-class _Counter:
-    def __init__(self, account: str, months: Sequence[Month], scratch: apsw.Connection) -> None:
-        self._account = account
-        self._own = f":{account}:key/"
-        """The substring that identifies the ARNs of the account's keys."""
-        self._period = Period(months[0].begin, months[-1].end)
-        self._scratch = scratch
-        self._seen = _ScratchSeenEvents(scratch)
-        self._begins = [month.begin for month in months]
-        self._counts = defaultdict[tuple[int, str, str, str], _Counts](_Counts)
-        """The calls since the last `flush`, by month, region, key id and operation."""
-        self._writes = SortedTable(scratch, "writes", Event)
-        scratch.execute(
-            "CREATE TABLE counts (month, region, key_id, operation, calls, refused, key_exists, is_managed,"
-            " PRIMARY KEY (month, region, key_id, operation)) WITHOUT ROWID"
+        calls, keys = SortedTable(scratch, "calls", CallCount), SortedTable(scratch, "keys", KeyHours)
+        for name, key_id, operation, made, refused in counts.of_month(month.begin):
+            calls.add(CallCount(Key(name, key_id), operation, made, refused))
+        for region in regions:
+            for key in region.key_hours(month, until, counts):
+                keys.add(key)
+        restores = sorted(
+            (one for region in regions for one in region.keys.restores_for(month)), key=attrgetter("time")
+        )
+        yield Usage(
+            trail.account,
+            month,
+            until,
+            oldest,
+            calls,
+            keys,
+            restores,
+            has_inventory=all(region.keys.has_inventories(month) for region in regions),
+            has_earlier_inventory=all(region.keys.start(month) for region in regions),
         )
 
-    def count(self, file: TrailFile, content: bytes) -> None:
-        """Counts the records in a part of a file, skipping duplicates. Raises `DamagedFile`."""
-        self._seen.turn_to(file)
-        if not file.may_have(self._period) and not any(word in content for word in _WORDS) and is_plain(content):
-            return
-        for event in decode_events(content):
-            if self._seen.is_first(event):
-                key = _key_of(event)
-                if (time := file.time_of(event.event_time)) in self._period:
-                    self._count_call(self._month_of(time), event, key)
-                if _changes_key_hours(event) and key.key_id and self._is_own(event):
-                    self._writes.add(event, key)
 
-    def _is_own(self, event: Event) -> bool:
-        """Whether the event's key belongs to the account. An operator's trail also has ReplayRevocation records for
-        other accounts' keys."""
-        return self._own in event.key or ":key/" not in event.key
+class _RegionReader:
+    """Reads the days of one region that a bill needs."""
 
-    def _month_of(self, time: datetime) -> int:
-        return bisect_right(self._begins, time) - 1
+    def __init__(self, trail: BilledTrail, region: str, scratch: apsw.Connection) -> None:
+        self._trail = trail
+        self._region = region
+        self._seen = ScratchSeenEvents(scratch, f"calls in {region}")
+        self._own = TrailDays(trail.sources, trail.account, region)
+        self._regions = TrailDays(trail.sources, REGION_ACCOUNT, region)
+        self._reader = partial(SummaryReader, reporter=trail.reporter, uses_stored=trail.uses_summaries)
+        self.keys = KeyRecords(trail.account, region, scratch, self._read_inventory)
+        firsts = (files[0].newest for day in sorted(self._own.days) for files in self._own.files([day]))
+        self.oldest = next(firsts, None)
 
-    def _count_call(self, month: int, event: Event, key: Key) -> None:
-        is_call = event.event_type == CALL and (event.event_source == KMS or event.event_name == REFUSALS)
-        if not is_call or event.is_copy or event.user_identity.account_id != self._account:
-            return
-        additional = event.additional_event_data
-        calls = 1 if additional is None else additional.count
-        operation = NO_OPERATION if event.error_code == UNKNOWN_OPERATION else event.event_name
-        counts = self._counts[month, key.region, key.key_id, operation]
-        counts.calls += calls
-        if event.error_code:
-            counts.refused += calls
-        if key.key_id and self._own in event.key and event.error_code in OF_KEYS_THAT_EXIST:
-            asked = event.request_parameters
-            counts.key_exists = True
-            counts.is_managed |= asked is not None and _is_reserved_alias(asked.key_id or "")
-        if len(self._counts) >= COUNTERS_MAX:
-            self.flush()
+    def read(self, months: Sequence[Month], counts: CallCounts) -> None:
+        period = Period(months[0].begin, months[-1].end)
+        first, beyond = period.begin.date(), (period.end + FILE_SPAN).date()
+        days = sorted(self._own.days | self._regions.days)
+        self._read_calls([day for day in days if first <= day < beyond], period, counts)
 
-    def flush(self) -> None:
-        """Adds the counters in memory to those in the scratch database."""
-        rows = [(*name, one.calls, one.refused, one.key_exists, one.is_managed) for name, one in self._counts.items()]
-        rows.sort(key=itemgetter(2))  # By key id, so that each page is visited once.
-        self._scratch.executemany(
-            "INSERT INTO counts VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) ON CONFLICT DO UPDATE SET"
-            " calls = calls + ?5, refused = refused + ?6, key_exists = key_exists | ?7, is_managed = is_managed | ?8",
-            rows,
-        )
-        self._counts.clear()
+        for day in reversed([day for day in days if day < first]):
+            if all(map(self.keys.start, months)):
+                break
+            self._read_keys([day])
 
-    def calls(self, month: Month) -> Iterable[CallCount]:
-        """Returns the call counts, sorted by key and operation."""
-        found = SortedTable(self._scratch, "calls", CallCount)
-        query = "SELECT region, key_id, operation, calls, refused FROM counts WHERE month = ? ORDER BY 1, 2, 3"
-        for region, key_id, *counted in self._scratch.execute(query, (self._month_of(month.begin),)):
-            found.add(CallCount(Key(region, key_id), *counted))
-        return found
+        for later in batched((day for day in days if day >= beyond), LATER_DAYS):
+            if not self.keys.needs_later_records(months[-1]):
+                break
+            self._read_keys(later)
 
-    def keys(
-        self, month: Month, oldest: datetime | None, until: datetime, restores: Sequence[Restore]
-    ) -> Iterable[KeyHours]:
-        """Returns the keys that have billable hours."""
-        begin = month.begin
-        known = begin if oldest is None else max(begin, full_hour(oldest))
-        found = SortedTable(self._scratch, "keys", KeyHours)
-        for key, history in self._histories(month):
-            created = history.created
-            if (created or known) >= until:
-                continue
-            of_region = [restore for restore in restores if restore.region == key.region]
-            hours = history.hours(begin if created else known, until, of_region)
-            if hours:
-                found.add(KeyHours(key, history.last_created(until), history.rotations(month.end, of_region), hours))
-        return found
+    def _read_calls(self, days: Sequence[date], period: Period, counts: CallCounts) -> None:
+        for summary in self._reader(_FOR_CALLS, period=period).read(self._files(self._own, days)):
+            counts.add_reads(summary.day, summary.reads)
+            for file, event in self._events([summary]):
+                self.keys.add(event, file)
+                self._seen.turn_to(file)
+                if self._seen.is_first(event) and (time := file.time_of(event.event_time)) in period:
+                    counts.add_event(time, event)
+        self._read_restores(days)
 
-    def _histories(self, month: Month) -> Iterator[tuple[Key, KeyHistory]]:
-        """Yields the keys that any write, or one of the month's calls, proves to exist.
+    def _read_keys(self, days: Sequence[date]) -> None:
+        for file, event in self._events(self._reader(_FOR_KEYS).read(self._files(self._own, days))):
+            self.keys.add(event, file)
+        self._read_restores(days)
 
-        A recorded `KeyManager` decides whether a key is billed. Without one, a key is left out if its id or an alias
-        shows that it is AWS managed.
-        """
-        query = "SELECT region, key_id, is_managed FROM counts WHERE month = ? AND key_exists ORDER BY 1, 2"
-        rows = self._scratch.execute(query, (self._month_of(month.begin),))
-        used = ((Key(region, key_id), managed, None) for region, key_id, managed in rows)
-        written = ((_key_of(event), False, event) for event in self._writes)
-        for key, group in groupby(heapq.merge(used, written, key=itemgetter(0)), itemgetter(0)):
-            _, managed, events = zip(*group, strict=True)
-            history = KeyHistory([event for event in events if event is not None])
-            if history.has_recorded_manager or not (any(managed) or is_managed(key.key_id)):
-                yield key, history
+    def _read_restores(self, days: Sequence[date]) -> None:
+        for _, event in self._events(self._reader({Section.LIFECYCLES}).read(self._files(self._regions, days))):
+            if event.event_name == "RestoreRegion" and not event.error_code:
+                self.keys.add_restore(restore_of(event, self._trail.sources, self._trail.reporter))
 
+    def _read_inventory(self, inventory: Inventory) -> Iterator[tuple[ListedKey, Position]]:
+        """Reads its keys, which the first reading skipped: a year has too many inventories to keep them all."""
+        days, reporter = sorted({file.newest.date() for file in inventory.files}), self._trail.reporter
+        for found in self._reader({Section.INVENTORIES}).cover(self._files(self._own, days)):
+            if isinstance(found, Summary):
+                yield from (key for _, keys in found.records(inventory.decode, reporter) for key in keys)
+            elif found in inventory.files:
+                yield from (key for _, keys in read_parts([found], inventory.decode, reporter) for key in keys)
 
-def _is_reserved_alias(reference: str) -> bool:
-    """Whether a key reference is the name or ARN of an AWS managed key's alias."""
-    name = resource_of(reference)
-    return name.startswith(RESERVED_ALIAS_PREFIX)
+    def _files(self, trail: TrailDays, days: Sequence[date]) -> Iterator[TrailFile]:
+        for done, files in enumerate(trail.files(days)):
+            self._trail.expects(len(files) * (len(days) - done))
+            yield from files
 
+    def _events(self, summaries: Iterable[Summary]) -> Iterator[tuple[TrailFile, Event]]:
+        for summary in summaries:
+            for file, events in summary.records(lambda _file, part: decode_events(part), self._trail.reporter):
+                yield from ((file, event) for event in events)
 
-def _key_of(event: Event) -> Key:
-    return Key(event.aws_region, event.key.rpartition("/")[2])
-
-
-def _changes_key_hours(event: Event) -> bool:
-    return (event.event_name in EVENTS or event.event_name == REPLAY) and not (
-        event.error_code or event.chain.repeat_of
-    )
+    def key_hours(self, month: Month, until: datetime, counts: CallCounts) -> Iterator[KeyHours]:
+        """Yields the keys that have billable hours."""
+        known, restores = max(month.begin, full_hour(self.oldest or month.begin)), self.keys.restores
+        for key_id, history in self.keys.histories(month, counts.used_keys(month.begin, self._region)):
+            begin = month.begin if history.is_listed or history.created else known
+            if begin < until and (hours := history.hours(begin, until, restores)):
+                rotations = history.rotations(month.end, restores)
+                yield KeyHours(Key(self._region, key_id), history.last_created(until), rotations, hours)

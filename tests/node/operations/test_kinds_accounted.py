@@ -22,10 +22,9 @@ from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, rende
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.resources import find_resources
-from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import count_usage
+from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
 from keycluster.node.operations.registry import request_type
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
@@ -178,8 +177,8 @@ def test_usage_counts_each_call_under_its_key_and_charges_the_key(tmp_path: Path
         expected.add((request["KeyId"].rpartition("/")[2], operation, 1, int(operation in MULTI_REGION)))
     deliver(tmp_path, region.spool.records)
     month = Month.parse(f"{datetime.fromtimestamp(region.machine.time // SECOND, UTC):%Y-%m}")
-    files = list_files([DirectorySource(tmp_path)], account=ACCOUNT)
-    usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=Heard())
+    trail = BilledTrail([DirectorySource(tmp_path)], ACCOUNT, Heard())
+    usage = count_usage(trail, month=month, now=month.end)
     assert {(one.key.key_id, one.operation, one.calls, one.refused) for one in usage.calls} == expected
     assert {one.key.key_id for one in usage.keys} == {key for key, *_, refused in expected if not refused}
 

@@ -23,7 +23,7 @@ from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.audit import write_auditor
-from keycluster.node.audit_tools.reading.usage import OF_KEYS_THAT_EXIST
+from keycluster.node.audit_tools.reading.call_counts import OF_KEYS_THAT_EXIST
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.objects import StoredObject
 from keycluster.simulations.region.region import SimRegion

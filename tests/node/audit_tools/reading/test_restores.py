@@ -5,11 +5,9 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
-from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
-from keycluster.node.audit_tools.reading.restores import find_restores
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import count_usage
+from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, moment
 from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
 
@@ -32,9 +30,7 @@ def restore(time, backup_time):
 
 def usage_of(directory: Path, month: str):
     sources, heard = [DirectorySource(directory)], Heard()
-    files, restores = list_files(sources, account=ACCOUNT), find_restores(sources, heard)
-    now = moment("2026-06-01")
-    usage = count_usage(files, account=ACCOUNT, month=Month.parse(month), now=now, reporter=heard, restores=restores)
+    usage = count_usage(BilledTrail(sources, ACCOUNT, heard), month=Month.parse(month), now=moment("2026-06-01"))
     assert heard.unreadable == {}
     return usage
 

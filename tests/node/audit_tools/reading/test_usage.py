@@ -12,7 +12,7 @@ from keycluster.node.audit.record import REFUSALS
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import Usage, count_usage
+from keycluster.node.audit_tools.reading.usage import BilledTrail, Usage, count_usage
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Heard, arn, record
 
@@ -24,13 +24,13 @@ PARAMETERS = {"Decrypt": 3, "GenerateDataKey": 4, "DescribeKey": 1, "ListKeys": 
 @pytest.fixture(autouse=True, params=["in memory", "streamed"])
 def _limits(request, monkeypatch):
     if request.param == "streamed":
-        for name in ("parts.WHOLE_BYTES_MAX", "parts.PART_BYTES", "usage.COUNTERS_MAX", "usage.FILES_PER_BATCH"):
+        for name in ("parts.WHOLE_BYTES_MAX", "parts.PART_BYTES", "call_counts.COUNTERS_MAX", "usage.LATER_DAYS"):
             monkeypatch.setattr(f"keycluster.node.audit_tools.reading.{name}", 2)
 
 
 def used(*folders: Path, now: datetime = LATER, heard: Heard | None = None) -> Usage:
-    files = list_files(map(DirectorySource, folders), account=ACCOUNT)
-    return count_usage(files, account=ACCOUNT, month=MONTH, now=now, reporter=heard or Heard())
+    trail = BilledTrail([*map(DirectorySource, folders)], ACCOUNT, heard or Heard(), uses_summaries=heard is None)
+    return count_usage(trail, month=MONTH, now=now)
 
 
 def counts(usage: Usage) -> dict[tuple[str, str], tuple[int, int]]:
