@@ -3,7 +3,7 @@
 They cover audit delivery and signing, backups, the leader's work on custom key stores, operator requests and joins.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import trio
@@ -26,8 +26,11 @@ from keycluster.node.audit.drain import SpoolDrain
 from keycluster.node.audit.incidents import IncidentRecorder
 from keycluster.node.audit.key_inventory import InventoryRecorder
 from keycluster.node.audit.lookup_service import FAILED_TEXT, TrailLookup
+from keycluster.node.audit.packing import PackedFile, PackedSummary
 from keycluster.node.audit.spool_monitor import SpoolMonitor
 from keycluster.node.audit.stores import object_store, place_of
+from keycluster.node.audit.summaries.merge_schedule import MergeSchedule
+from keycluster.node.audit.summaries.uploads import SummaryUploads
 from keycluster.node.audit.write_auditor import WriteAuditor
 from keycluster.node.backup.exposure import ExposureTracker
 from keycluster.node.backup.producer import BackupProducer
@@ -138,6 +141,7 @@ class NodeServices:
             helpers=environment.helpers,
             every_s=config.audit.deliver_seconds,
             announce=self.signer.announcements.announce,
+            on_stored=self._summarise,
             others=other_spools,
         )
         self.drain = SpoolDrain(
@@ -152,6 +156,11 @@ class NodeServices:
             environment.lookup_limits,
             members=lambda: len(list(load_members(consensus.view))),
         )
+        objects = config.audit.objects
+        self._summary_uploads = SummaryUploads(
+            environment.open_bucket(objects) if isinstance(objects, Bucket) else store
+        )
+        self._merges = MergeSchedule(self._lookup.merge_summaries, node=config.node, clock=environment.clock)
         self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
         self._key_inventories = InventoryRecorder(
             node=config.node, consensus=consensus, trail=server.trail, room=server.room
@@ -240,6 +249,10 @@ class NodeServices:
             is_delivered=is_delivered, records=records, trouble=trouble, directory=self._directory
         )
 
+    def _summarise(self, files: Sequence[PackedFile], summaries: Sequence[PackedSummary]) -> None:
+        self._summary_uploads.add((summary.name, summary.content) for summary in summaries)
+        self._merges.delivered(file.newest for file in files)
+
     async def _signing_key(self) -> DigestKey | None:
         return await self.signer.digests.signing_key()
 
@@ -262,7 +275,7 @@ class NodeServices:
 
     def audit_status(self) -> AuditStatus:
         delivery = self.delivery.status()
-        warnings = [delivery.trouble]
+        warnings = [delivery.trouble or self._summary_uploads.trouble]
         if not self._config.audit.sync:
             warnings.append("audit records aren't synced ([audit] sync = false): a power failure may lose the newest")
         signed = self._newest_digest.signed_until(self._consensus.cluster_time())
@@ -285,6 +298,8 @@ class NodeServices:
             ActorSpec("audit incidents", self._incidents.run, OnFailure.RESTART),
             ActorSpec("audit delivery reports", self._delivery_reports.run, OnFailure.RESTART),
             ActorSpec("audit lookup", self._lookup.run, OnFailure.RESTART),
+            ActorSpec("audit summary uploads", self._summary_uploads.run, OnFailure.RESTART),
+            ActorSpec("audit summary merges", self._merges.run, OnFailure.RESTART),
             ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
             ActorSpec("audit key inventories", self._key_inventories.run, OnFailure.RESTART),
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),

@@ -278,3 +278,5 @@ class VerifyTrailResponse(Shape, frozen=True, kw_only=True):
     finding_count: int = 0
     fingerprint: str | None = None
     """The fingerprint of the region's digest key, against which the signatures were checked."""
+    is_partial: bool = False
+    """Whether the period had too many files for a node, so that `since` is later than asked. A finding says so too."""

@@ -35,8 +35,9 @@ from keycluster.cluster.environment import Disk, HelperFailed, Helpers, ObjectSt
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment, records_in, segment_name
-from keycluster.node.audit.packing import ChainHead, PackedFile, PackRequest, PackResult
+from keycluster.node.audit.packing import ChainHead, PackedFile, PackedSummary, PackRequest, PackResult
 from keycluster.node.audit.spool import Spool
+from keycluster.node.audit.summaries.layout import file_summary_name
 
 EVERY_S: Final = 300.0
 """Default delivery interval, about the same as CloudTrail's."""
@@ -64,6 +65,9 @@ _FRAME_LENGTH: Final = slice(4, 8)
 
 Announce = Callable[[Sequence[PackedFile]], Awaitable[None]]
 """A callback that announces stored files to the region. It returns once the announcement is durable."""
+
+OnStored = Callable[[Sequence[PackedFile], Sequence[PackedSummary]], object]
+"""A callback that gets stored files, and their summaries, which aren't stored yet. It can't make delivery wait."""
 
 Segment = tuple[str, int]
 """Identifies a spool segment by the process run (incarnation) that wrote it, and its number."""
@@ -113,6 +117,7 @@ class Delivery:
         disk: Disk,
         helpers: Helpers,
         announce: Announce = _tell_nobody,
+        on_stored: OnStored = lambda _files, _summaries: None,
         every_s: float = EVERY_S,
         others: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
@@ -135,6 +140,7 @@ class Delivery:
         self.losses = 0
         """The number of times that this process has found damaged records in a spool."""
         self._announce = announce
+        self._on_stored = on_stored
         self._every_s = every_s
         self._turn = trio.Lock()
         self._hurry, self._round_ended = trio.Event(), trio.Event()
@@ -313,7 +319,11 @@ class Delivery:
                 packed = self._packed[segment.name] = await self._pack(question)
                 del content, question
                 self._packed = dict(list(self._packed.items())[-self._at_once :])
-            await self._tell(await self._store_files(packed.files))
+            stored = await self._store_files(packed.log_files)
+            # A renamed file's summary would claim to cover the other file, which has the original name.
+            names = {file_summary_name(file.name) for file in stored}
+            self._on_stored(stored, [summary for summary in packed.summaries if summary.name in names])
+            await self._tell(stored)
             await run(partial(disk.replace, place, _encode_heads(_Heads(number, packed.heads))))
             self._packed.pop(segment.name, None)
             if packed.minimal_records:

@@ -13,6 +13,7 @@ from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsRespo
 from keycluster.node.audit.gaps import Gap
 
 HELPER: Final = "keycluster.node.audit_tools.lookup.process"
+MERGE_HELPER: Final = "keycluster.node.audit_tools.lookup.merge_process"
 KEYS_PER_PART: Final = 500
 """The number of keys in one part of a usage report."""
 VERIFICATION: Final = "verification"
@@ -56,6 +57,8 @@ class Search(Message, frozen=True):
     was_always_valid: bool = False
     """Whether `principal` is one of the account's long-term access keys, and has never been deactivated."""
     completeness: Completeness = Completeness()
+    has_older_nodes: bool = False
+    """Whether the next page's token may reach a node that can't add up summaries."""
 
 
 class CountUsage(Message, frozen=True):
@@ -98,6 +101,16 @@ class Task(Struct, frozen=True, array_like=True):
     """The time after which a search returns what it has found."""
     prices: bytes = b""
     """The path of the price file, if there is one."""
+
+
+class MergeTask(Struct, frozen=True, array_like=True):
+    """The only message to a `MERGE_HELPER`. It responds with the text of its failure, which is empty on success."""
+
+    region: str
+    store: bytes | Bucket
+    day: int
+    """Counted from the epoch."""
+    memory_bytes: int
 
 
 class Ready(Message, frozen=True):

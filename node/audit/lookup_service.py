@@ -31,10 +31,12 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.trail import ReportStatus
 from keycluster.node.audit.lookup_messages import (
     HELPER,
+    MERGE_HELPER,
     VERIFICATION,
     CountUsage,
     Failed,
     Finished,
+    MergeTask,
     Progress,
     Reply,
     ReportPart,
@@ -148,6 +150,22 @@ class TrailLookup:
             async for question, report in self._due_reports:
                 nursery.start_soon(self._refresh, question, report)
 
+    async def merge_summaries(self, day: int) -> str | None:
+        """Implements `merge_schedule.Merge`. The process takes a report's turn, and so its share of the memory."""
+        task = MergeTask(self._config.region, self._place(), day, self._limits.process_bytes)
+        try:
+            async with self._report_slots, self._helper(MERGE_HELPER) as helper:
+                with trio.move_on_after(REPORT_S_MAX):
+                    await helper.send(msgspec.msgpack.encode(task))
+                    return (await helper.receive()).decode() or None
+        except HelperFailed as failure:
+            return str(failure)
+        return f"a day takes more than {REPORT_S_MAX / 60:.0f} minutes"
+
+    def _place(self) -> bytes | Bucket:
+        store = self._config.audit.objects or self._config.data / OBJECTS_FOLDER
+        return store if isinstance(store, Bucket) else os.fsencode(store)
+
     def _own_files_only(self) -> bool:
         return self._config.audit.objects is None and self._members() > 1
 
@@ -155,17 +173,15 @@ class TrailLookup:
         return self._locks.setdefault((account, work), trio.Lock())
 
     def _task(self, question: TrailRequest, seconds: float = 0.0) -> bytes:
-        config = self._config
-        store, prices = config.audit.objects or config.data / OBJECTS_FOLDER, config.audit.prices
-        place = store if isinstance(store, Bucket) else os.fsencode(store)
+        config, place, prices = self._config, self._place(), self._config.audit.prices
         return msgspec.msgpack.encode(
             Task(config.region, place, question, self._limits.process_bytes, seconds, os.fsencode(prices or ""))
         )
 
-    def _helper(self) -> AbstractAsyncContextManager[HelperProcess]:
+    def _helper(self, module: str = HELPER) -> AbstractAsyncContextManager[HelperProcess]:
         if self._open_helper is None:
             raise HelperFailed("this node can't start helper processes")
-        return self._open_helper(HELPER)
+        return self._open_helper(module)
 
     async def _search(self, search: Search) -> SearchPage:
         own_files_only, node = self._own_files_only(), self._config.node

@@ -1,5 +1,7 @@
 """Packs spool segments into the files that are delivered: one per account and day, named as in CloudTrail.
 
+Each of these log files also gets a summary (`summaries/`).
+
 Rendering and compressing cost far more than creating records, so a node runs this in a separate process:
 
     python -m keycluster.node.audit.packing        request on stdin, result on stdout, both msgpack
@@ -12,10 +14,11 @@ import sys
 import time
 import zlib
 from base64 import b32encode
-from collections import defaultdict
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -26,6 +29,9 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, link, render, render_minimal
 from keycluster.node.audit.frames import Damage, read_segment
 from keycluster.node.audit.record import AuditRecord
+from keycluster.node.audit.summaries.builder import FILE_MEMORY_MAX, FileSummaryBuilder
+from keycluster.node.audit.summaries.content import encode_summary
+from keycluster.node.audit.summaries.layout import base_name, file_summary_name
 
 DAY: Final = 86_400 * SECOND
 NOBODY: Final = "000000000000"
@@ -33,6 +39,8 @@ NOBODY: Final = "000000000000"
 COMPRESSION: Final = 6
 BUFFER_BYTES: Final = 256 << 10
 """A file's JSON is compressed whenever this much has accumulated. A compressor takes as much memory."""
+RECORDS_PER_CHECK: Final = 1_024
+"""The memory of the summaries is checked after this many records."""
 _GZIP: Final = zlib.MAX_WBITS | 16
 _ARRAY_OF_6: Final = b"\x96"
 _BIN_32: Final = b"\xc6"
@@ -71,24 +79,35 @@ class PackedFile(Struct, frozen=True, array_like=True):
     """`oldest` and `newest` are the cluster times of its records, in nanoseconds."""
 
 
+class PackedSummary(Struct, frozen=True, array_like=True):
+    name: str
+    content: bytes
+
+
 _Part = tuple[str, int]
 """An account, and a day counted from the epoch."""
 
 
 class PackResult(Struct, frozen=True, array_like=True):
-    files: tuple[PackedFile, ...]
+    log_files: tuple[PackedFile, ...]
     heads: dict[str, ChainHead]
     """The chain heads of all accounts, as input for the next segment."""
     damaged_bytes: int = 0
     minimal_records: int = 0
     """Number of records that were rendered in the minimal form."""
+    summaries: tuple[PackedSummary, ...] = ()
+
+    @property
+    def files(self) -> tuple[PackedFile | PackedSummary, ...]:
+        """All objects for the store."""
+        return (*self.log_files, *self.summaries)
 
 
 def pack(question: PackRequest) -> PackResult:
     """Packs a segment into one file per account and day, so that readers can select files by the date in the name."""
     writer = CloudTrailWriter(question.region, question.node, question.incarnation)
     heads, damaged, minimal = dict(question.heads), 0, 0
-    builders = defaultdict[_Part, _FileBuilder](_FileBuilder)
+    builders, count = dict[_Part, _FileBuilder](), 0
     days = dict[str, int]()
     for part in read_segment(question.content):
         if isinstance(part, Damage):
@@ -96,7 +115,7 @@ def pack(question: PackRequest) -> PackResult:
             continue
         for record in part:
             account = record.account
-            head = heads.get(account, ChainHead())
+            head = heads.get(account) or ChainHead()
             if record.number <= head.number:
                 continue  # A duplicate: the spool retried a write that reported an error.
             text, is_minimal = _render(record, writer, head.link)
@@ -104,9 +123,21 @@ def pack(question: PackRequest) -> PackResult:
             heads[account] = ChainHead(record.number, link(text))
             if record.time:  # The time is 0 if the node didn't know it. Such a record joins the previous one's day.
                 days[account] = record.time // DAY
-            builders[account, days.get(account, 0)].add(text, record.time)
-    files = tuple(builders.pop((account, day)).finish(question, account) for account, day in sorted(builders))
-    return PackResult(files, heads, damaged, minimal)
+            day = days.get(account, 0)
+            builder = builders.get((account, day)) or builders.setdefault((account, day), _FileBuilder(day))
+            builder.add(text, record)
+            count += 1
+            if count % RECORDS_PER_CHECK == 0:
+                _limit_summaries(builders.values())
+    packed = [builders.pop((account, day)).finish(question, account) for account, day in sorted(builders)]
+    summaries = tuple(summary for _, summary in packed if summary is not None)
+    return PackResult(tuple(file for file, _ in packed), heads, damaged, minimal, summaries)
+
+
+def _limit_summaries(builders: Collection["_FileBuilder"]) -> None:
+    """Gives up the largest summaries, so that an account which invents key names costs the others nothing."""
+    while sum(builder.summary_memory for builder in builders) > FILE_MEMORY_MAX:
+        max(builders, key=attrgetter("summary_memory")).summary = None
 
 
 def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tuple[bytes, bool]:
@@ -120,7 +151,8 @@ def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tup
 class _FileBuilder:
     """Streams records into one gzip member without a timestamp, so that the output is reproducible."""
 
-    def __init__(self) -> None:
+    def __init__(self, day: int) -> None:
+        self.summary: FileSummaryBuilder | None = FileSummaryBuilder(day)
         self._buffer = bytearray(b'{"Records":[')
         self._compressed: list[bytes] = []
         self._hash = sha256()
@@ -130,9 +162,18 @@ class _FileBuilder:
     def _compressor(self) -> "zlib._Compress":
         return zlib.compressobj(COMPRESSION, wbits=_GZIP)
 
-    def add(self, text: bytes, record_time: int) -> None:
+    @property
+    def summary_memory(self) -> int:
+        return 0 if self.summary is None else self.summary.memory
+
+    def add(self, text: bytes, record: AuditRecord) -> None:
+        if self.summary is not None:
+            try:
+                self.summary.add(text, has_derived_id=not record.event)
+            except Exception:  # noqa: BLE001  # A summary must never block its segment.
+                self.summary = None
         self._buffer += b"," + text if self._times else text
-        self._times.append(record_time)
+        self._times.append(record.time)
         if len(self._buffer) >= BUFFER_BYTES:
             self._compress()
 
@@ -141,10 +182,10 @@ class _FileBuilder:
         self._compressed.append(self._compressor.compress(self._buffer))
         self._buffer.clear()
 
-    def finish(self, question: PackRequest, account: str) -> PackedFile:
+    def finish(self, question: PackRequest, account: str) -> tuple[PackedFile, PackedSummary | None]:
         self._buffer += b"]}"
         self._compress()
-        return PackedFile(
+        file = PackedFile(
             name=_name(question, account, max(self._times)),
             content=b"".join((*self._compressed, self._compressor.flush())),
             account=account or NOBODY,
@@ -153,6 +194,11 @@ class _FileBuilder:
             oldest=min(self._times),
             newest=max(self._times),
         )
+        if self.summary is not None:
+            with suppress(Exception):
+                content = encode_summary(*self.summary.finish(base_name(file.name)))
+                return file, PackedSummary(file_summary_name(file.name), content)
+        return file, None
 
 
 def _name(question: PackRequest, account: str, newest: int) -> str:

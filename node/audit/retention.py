@@ -9,6 +9,8 @@ Age is measured from the newest file, this machine's clock or the region's prove
 clocks delete nothing. Files dated 1970 contain records whose time was unknown. They never expire, and are the last to
 be deleted to free space.
 
+Summaries count towards `keep_bytes`, and go just before the first file that they cover. They need no note.
+
 Only files whose path and name match the trail's layout exactly are deleted.
 """
 
@@ -20,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +36,7 @@ from keycluster.node.audit.digests.content import TIME_FORMAT
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.directory_store import METADATA_SUFFIX
 from keycluster.node.audit.removals import REMOVED, Removal, read_removals, sign_removal
+from keycluster.node.audit.summaries.layout import OF_DAYS, OF_FILES, SUMMARIES
 
 __all__ = ["Removal", "Retention", "SigningKey", "fair_size", "read_removals"]
 
@@ -59,6 +63,12 @@ _FILE: Final = re.compile(
     re.ASCII,
 )
 """Matches a log file or digest, its metadata, or a temporary file left by a crash. The group is the minute."""
+_SUMMARY: Final = re.compile(
+    r"(?:([0-9]{8}T[0-9]{4})Z_[A-Z2-7]{16}|[0-9]{6}_[0-9a-f]{16}_[0-9](?:_[a-z]+_[0-9a-f]{16})?)\.jsonl\.gz"
+    r"(?:\.[0-9a-f]{16}\.new)?",
+    re.ASCII,
+)
+"""Like `_FILE`, for summaries. A day summary has no minute."""
 
 log = structlog.get_logger(__name__)
 
@@ -74,6 +84,8 @@ class _NoKey(Exception):
 @dataclass(frozen=True, slots=True, order=True)
 class _File:
     minute: str
+    is_evidence: bool
+    """False for a summary."""
     path: Path
     size: int
 
@@ -173,9 +185,8 @@ class Retention:
     def _days(self) -> dict[date, list[Path]]:
         """Returns each day's directories, oldest first, with those dated 1970 last."""
         days: dict[date, list[Path]] = {}
-        trail = self._root / TRAIL
-        for account in filter(_ACCOUNT.fullmatch, self._names(trail)):
-            for kind in KINDS:
+        for trail, kinds in ((self._root / TRAIL, KINDS), (self._root / SUMMARIES, (OF_FILES, OF_DAYS))):
+            for account, kind in product(filter(_ACCOUNT.fullmatch, self._names(trail)), kinds):
                 for region in [self._region] if self._region else self._names(trail / account / kind):
                     for day, folder in self._days_in(trail / account / kind / region):
                         days.setdefault(day, []).append(folder)
@@ -215,24 +226,25 @@ class Retention:
         return sorted([file for folder in folders for file in await self._disk.run(partial(self._files_in, folder))])
 
     def _files_in(self, folder: Path) -> list[_File]:
+        is_evidence = folder.parents[3].name in KINDS
         files = [
-            _File(found[1], folder / name, self._disk.size(folder / name))
+            _File(found[1] or "", is_evidence, folder / name, self._disk.size(folder / name))
             for name in self._names(folder)
-            if (found := _FILE.fullmatch(name))
+            if (found := (_FILE if is_evidence else _SUMMARY).fullmatch(name))
         ]
         self._sizes[folder] = sum(file.size for file in files)
         return files
 
     async def _remove(self, files: Sequence[_File], reason: str, account: str = "") -> None:
         """Deletes the files. Writes the removal note first, so that a crash never leaves an unexplained gap."""
-        if files:
+        if noted := [file for file in files if file.is_evidence]:
             removal = Removal(
                 time=time.strftime(TIME_FORMAT, time.gmtime(self._clock.wall() // SECOND)),
                 reason=reason,
-                files=len(files),
-                bytes=sum(file.size for file in files),
-                first=files[0].minute,
-                last=files[-1].minute,
+                files=len(noted),
+                bytes=sum(file.size for file in noted),
+                first=noted[0].minute,
+                last=noted[-1].minute,
                 region=self._region,
                 account=account,
             )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.audit import verify
+from keycluster.cli.audit import summarise_command, verify
 from keycluster.cli.common.arguments import end_of, moment_of, positive
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
@@ -115,7 +115,7 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.set_defaults(run=_query)
 
 
-SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, verify.add_to)
+SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, verify.add_to, summarise_command.add_to)
 """The functions that add subcommands to `audit`, including those in other modules."""
 
 

@@ -34,8 +34,9 @@ TRAILS_SHOWN: Final = 5
 STANDARD_INPUT: Final = "-"
 
 VERIFY_DESCRIPTION: Final = (
-    "Verifies an audit trail offline: the digests' signatures, the files that they cover, and the hash chain of the "
-    "records. Prints one line for each finding. Exit status: 0 sound, 1 broken or incomplete, 2 usage error."
+    "Verifies an audit trail offline: the digests' signatures, the files that they cover, the hash chain of the "
+    "records, and their summaries. Prints one line for each finding. Exit status: 0 sound, 1 broken or incomplete, "
+    "2 usage error."
 )
 HEAD_DESCRIPTION: Final = (
     "Prints the newest signed digest of every account. Store the output outside the region. With it, "
@@ -102,7 +103,13 @@ def _verify(options: argparse.Namespace, output: Output) -> int:
             files = TrailFiles(sources, since=options.since and first_day(options.since), listed=listed)
         with _progress(output) as progress:
             report = check_trail(
-                files, keys=keys, head=head, since=options.since, progress=progress, now=datetime.now(UTC)
+                files,
+                keys=keys,
+                head=head,
+                since=options.since,
+                progress=progress,
+                now=datetime.now(UTC),
+                checks_summaries=True,
             )
     if not output.json:
         for finding in report.findings:

@@ -58,6 +58,9 @@ class TrailFiles:
     def __contains__(self, name: str) -> bool:
         return name in self._sources
 
+    def sources_of(self, name: str) -> Sequence[Source]:
+        return self._sources[name]
+
     def expect(self, names: Sequence[str]) -> None:
         """Hints which files will be read next, for prefetching. Unknown names are ignored."""
         for source in self._places:

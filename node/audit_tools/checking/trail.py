@@ -6,7 +6,8 @@
 - a file that no digest lists;
 - a re-signed history: a digest that doesn't match its successor's link;
 - records missing from a chain, including those lost before delivery;
-- a node that left the region without draining its spool.
+- a node that left the region without draining its spool;
+- a summary that contradicts the records (`summaries.py`).
 
 Only signed evidence excuses a finding: a removal note excuses absent files, and a confirmed restore excuses a fork.
 Nothing excuses a file that differs from its digest. A well-formed file whose digest is overdue is a finding, but not
@@ -47,6 +48,7 @@ from keycluster.node.audit_tools.checking.record_chains import (
 )
 from keycluster.node.audit_tools.checking.removal_notes import EARLIEST, Removals, check_notes
 from keycluster.node.audit_tools.checking.report import MAY_BE_OUTSIDE, ConfirmedRestore, Finding, LostNode, Report
+from keycluster.node.audit_tools.checking.summaries import SummaryCheck
 from keycluster.node.audit_tools.reading.files import DATED
 from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
@@ -120,6 +122,7 @@ def check_trail(
     checked: Checked = lambda name, sha256: None,
     now: datetime | None = None,
     is_live: bool = False,
+    checks_summaries: bool = False,
 ) -> Report:
     """Verifies all files, or those of one region. Raises OSError.
 
@@ -136,7 +139,7 @@ def check_trail(
         files, keys, removals, since or EARLIEST, checked=checked, progress=lambda done: progress(done, len(names))
     )
     for chain in chains:
-        check.read_chain(chain)
+        check.read_chain(chain, SummaryCheck() if checks_summaries else None)
     times = sorted({*filter(None, [*map(time_of, names), now if is_live else None])})
     now = _LATEST if now is None else now + CLOCKS_WITHIN
     reached = max([now, *(time for chain in chains for time in chain.signed_at[-1:])])
@@ -204,7 +207,7 @@ class _Check:
         self._delivered: dict[tuple[str, str], datetime] = {}
         """The minute of each node's newest file, by region and node."""
 
-    def read_chain(self, chain: _Chain) -> None:
+    def read_chain(self, chain: _Chain, summaries: SummaryCheck | None) -> None:
         digests = check_digests(
             chain.digests, files=self._files, read=self._read_digest, keys=self._keys, noted=chain.noted
         )
@@ -218,7 +221,9 @@ class _Check:
         named = {name_in_trail(log.s3_object): log.hash_value for digest in trusted for log in digest.log_files}
         absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
         self.report.findings += self._unexcused(chain, absent)
-        self._read_logs(chain, named)
+        self._read_logs(chain, named, summaries)
+        if summaries is not None:
+            self.report.findings += summaries.finish()
 
     def _unexcused(self, chain: _Chain, absent: Iterable[Finding]) -> list[Finding]:
         """Drops the findings about files that retention has removed, or that predate the checked period."""
@@ -229,7 +234,7 @@ class _Check:
         self._claimed[chain.region] += len(left) - len(unclaimed)
         return unclaimed
 
-    def _read_logs(self, chain: _Chain, named: Mapping[str, str]) -> None:
+    def _read_logs(self, chain: _Chain, named: Mapping[str, str], summaries: SummaryCheck | None) -> None:
         removals, region = self._removals, chain.region
         whole_from = max(self._since, removals.signed_until(region, chain.account), removals.claimed_until(region))
         pieces: list[ChainSegment] = []
@@ -237,7 +242,7 @@ class _Check:
         for name in chain.logs:
             self.report.logs += 1
             try:
-                inside = self._read_log(region, name, named.get(name))
+                inside = self._read_log(region, name, named.get(name), summaries)
             except FileDamaged as error:
                 self._find(name, str(error))
                 continue
@@ -268,7 +273,9 @@ class _Check:
                 content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
                 yield from pieces_in(name, FileParts(partial(unpack_blocks, content)))[0]
 
-    def _read_log(self, region: str, name: str, expected: str | None) -> list[ChainSegment]:
+    def _read_log(
+        self, region: str, name: str, expected: str | None, summaries: SummaryCheck | None
+    ) -> list[ChainSegment]:
         """Verifies a log file.
 
         `expected` is its hash, if a trusted digest lists it. Raises `FileDamaged` or OSError.
@@ -281,6 +288,8 @@ class _Check:
         self.report.records += count
         for part in parts:
             self._incidents[region].read(name, part, is_signed=expected is not None)
+        if summaries is not None:
+            summaries.add_log(name, self._files.sources_of(name), parts)
         self._checked(name, expected)
         if expected is None and is_before(name, DATED) and all(map(is_timeless, parts)):
             self._timeless.add(name)

@@ -4,14 +4,18 @@ The public key and the newest digest come from the replicated state, so somebody
 sign the trail again nor cut off its end.
 """
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire import trail
 from keycluster.node.audit.digests.signing_key import fingerprint_of, to_pem
 from keycluster.node.audit.lookup_messages import Verify
+from keycluster.node.audit.summaries.layout import SUMMARIES
+from keycluster.node.audit_tools.checking.digest_chain import time_of
 from keycluster.node.audit_tools.checking.digest_files import load_public_keys
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
@@ -21,16 +25,59 @@ from keycluster.node.audit_tools.checking.trail import check_trail, first_day, i
 from keycluster.node.audit_tools.reading.sources import DIGESTS, RECORDS, ROOT, Source
 
 FINDINGS_MAX: Final = 100
+VERIFY_S: Final = 720.0
+"""The time for reading log files. It leaves three minutes until the node gives up (`lookup_service.REPORT_S_MAX`)."""
+SAMPLE_S: Final = 20.0
+"""The pace is judged only after this long."""
+MARGIN: Final = 0.7
+"""A shortened period is planned for this share of the remaining time, because files differ in size."""
+
+
+class _TooSlow(Exception):
+    def __init__(self, since: datetime) -> None:
+        self.since = since
+        """The start of a period that should fit."""
+
+
+class _Pace:
+    """Stops a verification as soon as it is clear that it won't finish, while there is time for a shorter period."""
+
+    def __init__(self, logs: Sequence[str], deadline: float, clock: Callable[[], float]) -> None:
+        self._logs = set(logs)
+        self._times = sorted(filter(None, map(time_of, logs)))
+        self._deadline = deadline
+        self._clock = clock
+        self._begun = 0.0
+        self._done = 0
+
+    def checked(self, name: str, _sha256: str | None) -> None:
+        """Raises `_TooSlow`."""
+        if name not in self._logs:
+            return
+        now = self._clock()
+        self._done += 1
+        if self._done == 1:
+            self._begun = now
+        elif now - self._begun >= SAMPLE_S:
+            fitting = max(0.0, self._deadline - now) * (self._done - 1) / (now - self._begun)
+            if fitting < len(self._times) - self._done:
+                since = self._times[-max(1, int(fitting * MARGIN))]
+                if since > self._times[0]:  # Otherwise the same files would be tried for ever.
+                    raise _TooSlow(since)
 
 
 def verification_report(
-    source: Source, region: str, asked: Verify, progress: Callable[[int, int], object]
+    source: Source,
+    region: str,
+    asked: Verify,
+    progress: Callable[[int, int], object],
+    clock: Callable[[], float] = time.monotonic,
 ) -> trail.VerifyTrailResponse:
-    """Verifies the account's files. Raises OSError.
+    """Verifies the account's files, or the newest of them if there are too many. Raises OSError.
 
     The region's own files are read too, because they record restores and lost nodes. Their findings are left out.
     """
-    account, newest = asked.account, asked.newest
+    account, newest, deadline = asked.account, asked.newest, clock() + VERIFY_S
     keys = {} if asked.public_key is None else load_public_keys([to_pem(asked.public_key)])
     now = datetime.fromtimestamp(asked.now, UTC)
     since = _midnight(now) - timedelta(days=asked.days - 1)
@@ -44,11 +91,19 @@ def verification_report(
     # Without a key nothing had been signed, so any digest is newer than the request, and can't be verified.
     kinds = (DIGESTS, RECORDS) if keys else (RECORDS,)
     files = TrailFiles([source], since=first_day(since), accounts={account, REGION_ACCOUNT}, kinds=kinds)
-    report = check_trail(
-        files, keys=keys, head=head, since=since, progress=progress, region=region, now=now, is_live=True
-    )
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
-    findings = [finding for finding in report.findings if finding.file.startswith((digests, logs))]
+    check = partial(check_trail, files, keys=keys, head=head, progress=progress, region=region, now=now, is_live=True)
+    report, asked_since = None, since
+    while report is None:
+        pace = _Pace(
+            [name for name in files.names if name.startswith(logs) and not is_before(name, since)], deadline, clock
+        )
+        try:
+            report = check(since=since, checked=pace.checked, checks_summaries=True)
+        except _TooSlow as shortened:
+            since = shortened.since
+    findings = [] if since == asked_since else [_unverified(asked_since, since)]
+    findings += (one for one in report.findings if one.file.startswith((digests, logs, f"{SUMMARIES}{account}/")))
     findings += (
         Finding("", f"gap: {lost.node} was removed at {lost.removed:%Y-%m-%d %H:%M} without draining its spool", False)
         for lost in report.lost
@@ -64,7 +119,16 @@ def verification_report(
         findings=tuple(trail.TrailFinding(file=one.file, problem=one.problem) for one in findings[:FINDINGS_MAX]),
         finding_count=len(findings),
         fingerprint=None if asked.public_key is None else fingerprint_of(asked.public_key),
+        is_partial=since != asked_since,
     )
+
+
+def _unverified(begin: datetime, end: datetime) -> Finding:
+    problem = (
+        f"not verified: the files from {begin:%Y-%m-%d %H:%M} until {end:%Y-%m-%d %H:%M}, because a node has time only "
+        "for the later ones. An operator can verify all with `keycluster audit verify`"
+    )
+    return Finding("", problem, is_damage=False)
 
 
 def _midnight(moment: datetime) -> datetime:

@@ -93,6 +93,9 @@ class BucketSource:
             self.read(name, AHEAD_BYTES_MAX)
         return self._last[1] or metadata_beside(self, name)
 
+    def create(self, name: str, content: bytes) -> None:
+        self._answer(self._loop.start_task_soon(self._bucket.create, name, content), name)
+
     def place(self, name: str) -> str:
         return f"{self._bucket}/{name}"
 

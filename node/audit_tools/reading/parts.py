@@ -1,10 +1,15 @@
 """Reads a large log file in parts, so that only its compressed form is in memory as a whole.
 
-Each part is itself the JSON of a log file, with consecutive records whose bytes are unchanged.
+Each part is itself the JSON of a log file, with consecutive records whose bytes are unchanged. Only its checksum,
+at the end, shows whether a file is corrupt, so the content waits in an unnamed temporary file.
 """
 
+import os
+import weakref
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from io import BytesIO
+from tempfile import TemporaryFile
 from typing import Final
 
 import msgspec
@@ -12,6 +17,8 @@ from msgspec import Raw, Struct
 
 PART_BYTES: Final = 512 << 10
 WHOLE_BYTES_MAX: Final = 2 << 20
+TEMPORARY_BYTES_MAX: Final = 128 << 20
+"""More than the file of a full spool segment. A larger file is decompressed again for each use."""
 
 _BOUNDARY: Final = b',{"additionalEventData":'
 """Nodes sort fields, so this is between their records. A file that was reformatted may be a single part."""
@@ -22,6 +29,30 @@ class _Part(Struct, forbid_unknown_fields=True):
 
 
 _PART: Final = msgspec.json.Decoder(_Part)
+
+
+class _TemporaryCopy:
+    """A file's uncompressed content. It is given up if there is no temporary directory, or no room in it."""
+
+    def __init__(self) -> None:
+        self.is_whole = False
+        self._size = 0
+        with suppress(OSError):
+            self._file = TemporaryFile(buffering=0)  # noqa: SIM115  # It lives as long as this object.
+            self._close = weakref.finalize(self, self._file.close)
+            self.is_whole = True
+
+    def append(self, block: bytes) -> None:
+        if self.is_whole:
+            self._size += len(block)
+            self.is_whole = False
+            with suppress(OSError):
+                self.is_whole = self._size <= TEMPORARY_BYTES_MAX and self._file.write(block) == len(block)
+            if not self.is_whole:
+                self._close()
+
+    def blocks(self) -> Iterator[bytes]:
+        return (os.pread(self._file.fileno(), PART_BYTES, at) for at in range(0, self._size, PART_BYTES))
 
 
 class FileParts:
@@ -38,15 +69,21 @@ class FileParts:
 
         `on_block` receives the file's content once. `whole_bytes_max` raises the size up to which it is one part.
         """
-        self._blocks = blocks
         self.size = 0
-        kept = BytesIO()
+        kept, copy = BytesIO(), None
         for block in blocks():
             on_block(block)
             self.size += len(block)
             if self.size <= max(whole_bytes_max, WHOLE_BYTES_MAX):
                 kept.write(block)
-        self.whole = kept.getvalue() if kept.tell() == self.size else None
+                continue
+            if copy is None:
+                copy = _TemporaryCopy()
+                copy.append(kept.getvalue())
+                kept.close()
+            copy.append(block)
+        self._blocks = copy.blocks if copy is not None and copy.is_whole else blocks
+        self.whole = kept.getvalue() if copy is None else None
         """The content of a file that is small enough."""
 
     def __iter__(self) -> Iterator[bytes]:

@@ -13,12 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 from errno import EFBIG
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from keycluster.cluster.environment import NO_METADATA
+from keycluster.cluster.environment import NO_METADATA, Disk, ObjectTaken
 from keycluster.node.audit.directory_store import METADATA_SUFFIX
 
 ROOT: Final = "AWSLogs/"
@@ -76,6 +77,10 @@ class Source(Protocol):
         """Returns a file's metadata, such as a digest's signature. It may be cached for the file that was read last."""
         ...
 
+    def create(self, name: str, content: bytes) -> None:
+        """Stores a summary atomically. If the name exists, it changes nothing, and may raise `ObjectTaken`."""
+        ...
+
     def place(self, name: str) -> str:
         """Returns the file's path or URL, for messages."""
         ...
@@ -127,6 +132,14 @@ class DirectorySource:
     def metadata(self, name: str) -> Mapping[str, str]:
         return metadata_beside(self, name)
 
+    def create(self, name: str, content: bytes) -> None:
+        disk, path = _disk(), self.root / name
+        disk.make_folder(path.parent)
+        try:
+            disk.create(path, content)
+        except FileExistsError:
+            raise ObjectTaken(name) from None
+
     def place(self, name: str) -> str:
         return str(self.root / name)
 
@@ -148,6 +161,13 @@ class DirectorySource:
                 return sorted(f"{folder}{entry.name}{'/' if entry.is_dir() else ''}" for entry in entries)
         except FileNotFoundError:
             return []
+
+
+@cache
+def _disk() -> Disk:
+    from keycluster.node.system.environment import RealDisk  # noqa: PLC0415  # Readers start sooner without it.
+
+    return RealDisk()
 
 
 def metadata_beside(source: Source, name: str) -> Mapping[str, str]:

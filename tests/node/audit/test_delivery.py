@@ -14,7 +14,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from keycluster.cluster.environment import HelperFailed
+from keycluster.cluster.environment import HelperFailed, ObjectStoreFailed
 from keycluster.node.audit import packing
 from keycluster.node.audit.cloudtrail import FIRST_LINK, link
 from keycluster.node.audit.delivery import (
@@ -37,6 +37,8 @@ from keycluster.node.audit.frames import encode_frame, segment_name
 from keycluster.node.audit.packing import PackedFile, PackRequest
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.spool import SEGMENT_BYTES_MAX, RecordNotDurable, Spool
+from keycluster.node.audit.summaries import uploads
+from keycluster.node.audit.summaries.layout import file_summary_name
 from keycluster.node.system.helpers import SMALL_QUESTION_BYTES, RealHelpers
 from keycluster.simulations.disk import CrashDisk, DiskGone, MountedDisk
 from keycluster.simulations.region.environment.helpers import SimHelpers
@@ -74,6 +76,7 @@ class Life:
         announce: Announce | None = None,
         segment_bytes_max: int = SEGMENT_BYTES_MAX,
         others: Callable[[], dict[str, int]] = dict,
+        **options: Any,
     ) -> None:
         mounted = disk.mount()
         self.told: list[str] = []
@@ -88,6 +91,7 @@ class Life:
             helpers=helpers or SimHelpers(),
             announce=announce or self.tell,
             others=others,
+            **options,
         )
 
     async def tell(self, files: Sequence[PackedFile]) -> None:
@@ -516,3 +520,57 @@ async def test_each_day_has_a_file_of_its_own(nursery: trio.Nursery, autojump_cl
         if path.name in names
     ] == [3, 1, 1]
     assert len(delivered(disk)["a", ACCOUNTS[0]]) == 5
+
+
+@pytest.mark.parametrize("fault", ["none", "fails", "hangs"])
+async def test_summaries_follow_their_files_and_never_delay_them(nursery, autojump_clock, monkeypatch, fault):
+    monkeypatch.setattr(uploads, "WAITING_BYTES_MAX", 3_000)
+    stored, recovered = [], trio.Event()
+
+    class SummaryStore:
+        async def create(self, name, content):
+            if fault == "hangs":
+                await recovered.wait()
+            if fault == "fails" and not recovered.is_set():
+                raise ObjectStoreFailed("AccessDenied")
+            stored.append(name)
+
+    queue = uploads.SummaryUploads(SummaryStore())
+    life = Life(CrashDisk(1), "a", on_stored=lambda _, summaries: queue.add(map(msgspec.structs.astuple, summaries)))
+    await nursery.start(queue.run)
+    await nursery.start(life.spool.run)
+
+    async def deliver(number):
+        await life.write(number, number + 1)
+        with trio.fail_after(1):
+            assert await life.delivery.deliver()
+        await trio.sleep(1)
+
+    for number in range(1, 6):
+        await deliver(number)
+    assert len(life.told) == 15
+    assert sorted(stored) == (sorted(map(file_summary_name, life.told)) if fault == "none" else [])
+    assert ("AccessDenied" in (queue.trouble or "")) == (fault == "fails")
+    recovered.set()
+    await deliver(6)
+    assert queue.trouble is None
+    assert file_summary_name(life.told[-1]) in stored
+    assert (len(stored) < 10) == (fault != "none")
+
+
+async def test_a_renamed_file_gets_no_summary_under_the_name_that_was_taken(nursery, autojump_clock):
+    taken, summaries, disk = [], [], CrashDisk(1)
+
+    class Store(DirectoryStore):
+        async def create(self, name, content):
+            if not taken:
+                taken.append(name)
+                await super().create(name, b"another file")
+            await super().create(name, content)
+
+    life = Life(disk, "a", store=Store(OBJECTS, CrashDisk(2).mount()), on_stored=lambda _, new: summaries.extend(new))
+    await nursery.start(life.spool.run)
+    await life.write(1, 2)
+    assert await life.delivery.deliver()
+    assert len(summaries) == 2
+    assert file_summary_name(taken[0]) not in [summary.name for summary in summaries]

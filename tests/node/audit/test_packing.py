@@ -41,7 +41,7 @@ def packed(segment: bytes) -> PackResult:
 def delivered(*records: AuditRecord) -> tuple[list[dict], int]:
     """The records in their file, whose chain must be whole, and how many are minimal."""
     result = packed(encode_frame([msgspec.msgpack.encode(one) for one in records]))
-    [file] = result.files
+    [file] = result.log_files
     content = gzip.decompress(file.content)
     pieces, count = pieces_in(file.name, content)
     assert (count, list(breaks_in(pieces))) == (len(records), [])
@@ -50,7 +50,7 @@ def delivered(*records: AuditRecord) -> tuple[list[dict], int]:
 
 def test_records_of_0_2_0_are_rendered_as_it_did() -> None:
     """It may have delivered them just before the upgrade. With another text they would be there twice, and differ."""
-    [file] = packed(gzip.decompress((Path(__file__).parent / "segment-0.2.0.spool.gz").read_bytes())).files
+    [file] = packed(gzip.decompress((Path(__file__).parent / "segment-0.2.0.spool.gz").read_bytes())).log_files
     assert file.sha256 == SHA256_BY_0_2_0
 
 

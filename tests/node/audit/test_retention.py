@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.node.audit import retention
 from keycluster.node.audit.retention import LINES_MAX, Removal, Retention, fair_size, read_removals
+from keycluster.node.audit.summaries import layout
 from keycluster.node.system.environment import RealClock, RealDisk
 from keycluster.simulations.disk import CrashDisk
 from tests.support.node.audit.digests.signed_region import SignedRegion
@@ -283,3 +284,19 @@ async def test_real_folders(tmp_path: Path) -> None:
     assert os.listdir(old.parents[3]) == ["2026"]
     noted = [read_removals(path.read_bytes()) for path in (tmp_path / "removed").iterdir()]
     assert [one.files for lines in noted for one in lines] in ([1], [1, 1])
+
+
+@pytest.mark.parametrize("limit", [{"keep_days": 1}, {"keep_bytes": 8_500}], ids=str)
+async def test_summaries_go_with_their_files_and_are_in_no_note(autojump_clock, limit):
+    def with_summaries(age):
+        log = str(log_path(TODAY - timedelta(days=age)).relative_to(ROOT))
+        of_day = f"{layout.day_summary_prefix([log])}0{layout.SUFFIX}"
+        names = log, layout.file_summary_name(log), of_day, layout.section_name(of_day, "reads", "a" * 64)
+        return [ROOT / name for name in names]
+
+    old = with_summaries(2)
+    kept = {*with_summaries(1), *with_summaries(0), old[1].with_name("notes.txt")}
+    disk = filled(*old, *kept)
+    await retention_on(disk, **limit).sweep()
+    assert left(disk) == kept
+    assert [(one.files, one.bytes, one.first) for one in removals(disk)] == [(1, 1000, "20260919T0405")]

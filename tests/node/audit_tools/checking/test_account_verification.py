@@ -1,29 +1,58 @@
 """`VerifyTrail` detects tampering with the store, using the key and the newest digest in the replicated state."""
 
+import itertools
+import time
+
 import pytest
 
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.lookup_messages import NewestDigest, Verify
-from keycluster.node.audit_tools.lookup.verification import verification_report
+from keycluster.node.audit_tools.lookup.verification import VERIFY_S, verification_report
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, late_from, logs
+from tests.support.node.audit_tools.summaries import summarise
 
 pytestmark = pytest.mark.slow
 
 
-def report_of(made, folder, *, other_account="", days=7):
+def report_of(made, folder, *, other_account="", days=7, clock=time.monotonic):
     head = made.head()
     (noted,) = head.digests
     newest = NewestDigest(noted.name, bytes.fromhex(noted.sha256), bytes.fromhex(noted.signature))
     now = made.region.machine.time / SECOND
     asked = Verify(other_account or noted.account, now, days, made.key.public_key, None if other_account else newest)
-    return verification_report(DirectorySource(folder), head.region, asked, lambda done, total: None)
+    return verification_report(DirectorySource(folder), head.region, asked, lambda done, total: None, clock)
 
 
 def test_an_intact_trail_is_sound(made, copy):
     report = report_of(made, copy)
     assert (report.verdict, report.files, report.unsigned_files) == ("sound", 7, 1)
     assert report.digests == len(digests(copy))
+
+
+def test_a_period_that_takes_too_long_is_shortened_and_not_called_sound(made, copy):
+    def slow_report():
+        clock = itertools.count(0, VERIFY_S / 6)
+        report = report_of(made, copy, clock=clock.__next__)
+        assert next(clock) <= VERIFY_S
+        return report
+
+    whole, report = report_of(made, copy), slow_report()
+    assert (whole.is_partial, report.is_partial, report.verdict, report.files) == (False, True, "incomplete", 2)
+    assert report.since > whole.since
+    (finding,) = report.findings
+    assert time.strftime("until %Y-%m-%d %H:%M", time.gmtime(report.since)) in finding.problem
+    logs(copy)[-2].write_bytes(logs(copy)[0].read_bytes())
+    assert slow_report().verdict == "broken"
+
+
+def test_a_forged_summary_is_reported_to_its_account_only(made, copy):
+    summarise(copy)
+    assert report_of(made, copy).verdict == "sound"
+    first, second, *_ = sorted(copy.glob("Summaries/*/files-1/**/*.gz"))
+    first.write_bytes(second.read_bytes())
+    assert [copy / finding.file for finding in report_of(made, copy).findings] == [first]
+    assert report_of(made, copy, other_account="999999999999").verdict == "sound"
 
 
 @pytest.mark.parametrize("files", [logs, lambda folder: digests(folder)[::-1]], ids=["a file", "the newest digest"])

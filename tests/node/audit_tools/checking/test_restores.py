@@ -79,7 +79,7 @@ class RestoredTrail(SmallTrail):
         machine.pass_time(60)
         record = AuditRecord(account, 1, time or machine.time, operation, "", "", RequestOrigin(), **fields)
         segment = encode_frame([msgspec.msgpack.encode(record)])
-        (file,) = pack(PackRequest(REGION, "n2", f"life{machine.time}", 1, segment, {})).files
+        (file,) = pack(PackRequest(REGION, "n2", f"life{machine.time}", 1, segment, {})).log_files
         (self.folder / file.name).parent.mkdir(parents=True, exist_ok=True)
         (self.folder / file.name).write_bytes(file.content)
         announced = AnnouncedFile(file.account, "keycluster", file.name, bytes.fromhex(file.sha256), 0, file.newest)

@@ -262,7 +262,7 @@ def test_key_can_be_given(copy: Path, made: SmallTrail, capsys: pytest.CaptureFi
 def test_new_file_of_1970_awaits_its_digest(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A node that has just started makes such files. One with dated records doesn't pass for it."""
     record = msgspec.msgpack.encode(AuditRecord(ACCOUNT, 1, 0, "Encrypt", "", "AKIA", RequestOrigin()))
-    (file,) = pack(PackRequest(REGION, "n1", "new life", 1, encode_frame([record]), {})).files
+    (file,) = pack(PackRequest(REGION, "n1", "new life", 1, encode_frame([record]), {})).log_files
     path = copy / file.name
     path.parent.mkdir(parents=True)
     path.write_bytes(file.content)

@@ -107,3 +107,15 @@ def test_parts_keep_each_record_whole_and_a_corrupt_file_has_none(tmp_path, monk
     (tmp_path / "file").write_bytes(packed[:-8] + bytes(4) + packed[-4:])
     with pytest.raises(DamagedFile):
         file.parts()
+
+
+@pytest.mark.parametrize(("fault", "passes"), [("none", 1), ("no directory", 3), ("too large", 3)])
+def test_a_large_file_is_decompressed_once_if_a_temporary_file_can_hold_it(tmp_path, monkeypatch, fault, passes):
+    monkeypatch.setattr(parts, "WHOLE_BYTES_MAX", 15)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "absent" if fault == "no directory" else tmp_path))
+    monkeypatch.setattr(parts, "TEMPORARY_BYTES_MAX", 29 if fault == "too large" else 30)
+    blocks, calls = [b"a" * 10, b"b" * 10, b"c" * 10], []
+    file = parts.FileParts(lambda: calls.append(1) or iter(blocks))
+    assert list(file) == list(file) == [b"".join(blocks)]
+    assert len(calls) == passes
+    assert not list(tmp_path.iterdir())

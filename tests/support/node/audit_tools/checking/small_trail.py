@@ -61,7 +61,7 @@ class SmallTrail:
         heads = self._heads.get(node, {})
         packed = pack(PackRequest(REGION, node, f"life of {node}", self._segment, encode_frame(records), heads))
         self._heads[node] = packed.heads
-        (file,) = packed.files
+        (file,) = packed.log_files
         path = self.folder / file.name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(file.content)

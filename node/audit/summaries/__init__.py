@@ -1,0 +1,10 @@
+"""Summaries of the trail's log files, from which searches and bills are answered (docs/reference/audit-summaries.md).
+
+- `layout`: their names in the store
+- `content`: their format
+- `positions`: the hash chain positions that a summary covers
+- `builder`: summarises records, and merges summaries
+- `uploads`, `merge_schedule`: a node's background work
+
+`audit_tools/reading/summaries.py` reads them.
+"""

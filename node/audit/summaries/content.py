@@ -1,0 +1,236 @@
+"""The format of a summary: gzipped JSON lines, first a header and then its sections.
+
+KMS reads, which include cryptographic operations, are *counted*. Every other record is *kept* whole, because a write
+can be recorded twice, and only its event id shows that. Each section is compressed by itself, so a reader decompresses
+only those that it needs.
+
+Any change to what is counted or kept, or in which section, needs a new format version (`layout.py`): `audit verify`
+rebuilds summaries and compares them.
+"""
+
+import zlib
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from gzip import GzipFile
+from hashlib import sha256
+from io import BytesIO
+from typing import Annotated, Final, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from keycluster.node.audit.summaries.positions import ChainRange
+
+T = TypeVar("T")
+
+OBJECT_BYTES_MAX: Final = 128 << 20
+LINE_BYTES_MAX: Final = 64 << 20
+COMPRESSION: Final = 3
+_GZIP: Final = zlib.MAX_WBITS | 16
+_FILE_FIELD: Final = b'{"file":'
+_RECORDS_FIELD: Final = b',"Records":['
+
+Natural = Annotated[int, Meta(ge=0)]
+Second = Annotated[int, Meta(ge=0, lt=253_402_300_800)]
+"""A time in Unix seconds, before the year 10000."""
+
+
+class Section(StrEnum):
+    READS = "reads"
+    """One line of `Reads`."""
+    MINUTES = "minutes"
+    """One line of `Minutes`."""
+    NAMES = "names"
+    LIFECYCLES = "lifecycles"
+    INVENTORIES = "inventories"
+    """`EVENT_SECTIONS` lists the kept records of these three."""
+    SESSIONS = "sessions"
+    """The records of STS."""
+    OTHERS = "others"
+    """All other kept records."""
+
+
+COUNTED: Final = frozenset({Section.READS, Section.MINUTES})
+KEPT: Final = frozenset(Section) - COUNTED
+
+EVENT_SECTIONS: Final[Mapping[str, Section]] = {
+    **dict.fromkeys(("CreateAlias", "UpdateAlias", "DeleteAlias", "UpdateUser", "UpdateGroup"), Section.NAMES),
+    **dict.fromkeys(("CreateUser", "CreateAccessKey", "CreateScopedAccessKey"), Section.NAMES),
+    **dict.fromkeys(("CreateKey", "RotateKey", "RotateKeyOnDemand", "DeleteKey"), Section.LIFECYCLES),
+    **dict.fromkeys(("ScheduleKeyDeletion", "CancelKeyDeletion", "ReplayRevocation"), Section.LIFECYCLES),
+    **dict.fromkeys(("RestoreRegion", "CreateBackup", "AuditTrailGap"), Section.LIFECYCLES),
+    "KeyInventory": Section.INVENTORIES,
+}
+
+
+class DamagedSummary(Exception):
+    """The summary can't be used. The message says why."""
+
+
+class Kind(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
+    """The operation and outcome of counted calls. Their `eventSource` is KMS, and their `eventType` is `AwsApiCall`."""
+
+    event_name: str
+    aws_region: str
+    recipient_account_id: str
+    caller_account_id: str
+    error_code: str = ""
+    is_copy: bool = False
+    """Whether the records are the resource owner's copies of another account's."""
+    is_console: bool = False
+    """Whether the user agent is the web console's."""
+
+
+class Principal(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
+    """A `userIdentity` or an entry of `sessionOrigin`. In a summary it has no session name or temporary access key."""
+
+    account_id: str = ""
+    access_key_id: str = ""
+    arn: str = ""
+    type: str = ""
+    principal_id: str = ""
+    user_name: str = ""
+    identity_provider: str = ""
+
+
+class Caller(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
+    user_identity: Principal
+    session_origin: tuple[Principal, ...] = ()
+
+
+class Target(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
+    """The keys of counted calls: the ARNs in `resources`, and the `requestParameters` that name a key."""
+
+    keys: tuple[str, ...] = ()
+    key_id: str | None = None
+    source_key_id: str | None = None
+    destination_key_id: str | None = None
+    target_key_id: str | None = None
+    alias_name: str | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        asked = (self.key_id, self.source_key_id, self.destination_key_id, self.target_key_id, self.alias_name)
+        return (*self.keys, *filter(None, asked))
+
+
+class Reads(Struct, rename="camel", frozen=True):
+    """The counted calls, with one row for each kind, caller and target. It is stored by column, which decodes fastest.
+
+    The columns `kind`, `caller`, `target` and `place` hold indexes into the four tables.
+    """
+
+    kinds: list[Kind] = []
+    callers: list[Caller] = []
+    targets: list[Target] = []
+    places: list[tuple[str, str]] = []
+    """Pairs of an incarnation and a log file's base name."""
+    kind: list[Natural] = []
+    caller: list[Natural] = []
+    target: list[Natural] = []
+    calls: list[Natural] = []
+    first: list[Second] = []
+    last: list[Second] = []
+    place: list[Natural] = []
+    number: list[int] = []
+    """`place` and `number` locate the last call's record, and determine its event id."""
+
+    def __post_init__(self) -> None:
+        indexes = (self.kind, self.caller, self.target, self.place)
+        sizes = (len(self.kinds), len(self.callers), len(self.targets), len(self.places))
+        if any(len(column) != len(self.calls) for column in (*indexes, self.first, self.last, self.number)):
+            raise ValueError("its columns differ in length")
+        if any(max(column, default=-1) >= size for column, size in zip(indexes, sizes, strict=True)):
+            raise ValueError("an index is out of range")
+
+
+Minutes = list[tuple[Kind, dict[Second, Natural]]]
+"""The counted calls of each kind, by the start of their minute."""
+
+
+class CoveredFile(Struct, frozen=True, array_like=True, gc=False):
+    name: str
+    """The log file's base name."""
+    oldest: Second
+    newest: Second
+    """The times of its records. `oldest` is in 1970 if a node didn't know the time."""
+
+
+class StoredSection(Struct, rename="camel", frozen=True, omit_defaults=True):
+    size: Natural
+    sha256: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+    """`size` and `sha256` are those of the compressed section."""
+    is_apart: bool = False
+    """Whether it is an object of its own, which only its readers download."""
+
+
+class Header(Struct, rename="camel", frozen=True):
+    version: Literal[1]
+    files: Annotated[list[CoveredFile], Meta(min_length=1)]
+    chains: list[ChainRange]
+    read_times: tuple[Second, Second] | None
+    """The times of the first and the last counted call."""
+    sections: dict[Section, StoredSection] = {}
+    """Those that aren't empty, in the order in which they follow the header."""
+
+
+def compressed_line(line: bytes) -> bytes:
+    return zlib.compress(line + b"\n", COMPRESSION, wbits=_GZIP)
+
+
+def encode_summary(header: Header, sections: Mapping[Section, bytes], *, apart_from: int = OBJECT_BYTES_MAX) -> bytes:
+    """`sections` are compressed. The caller stores those of at least `apart_from` bytes under `layout.section_name`."""
+    stored = {name: StoredSection(len(one), checksum(one), len(one) >= apart_from) for name, one in sections.items()}
+    first = compressed_line(msgspec.json.encode(msgspec.structs.replace(header, sections=stored)))
+    return b"".join((first, *(one for one in sections.values() if len(one) < apart_from)))
+
+
+def checksum(section: bytes) -> str:
+    return sha256(section).hexdigest()
+
+
+def decode_summary(content: bytes) -> tuple[Header, dict[Section, bytes]]:
+    """Returns the header and the sections that follow it, whose checksums aren't checked. Raises `DamagedSummary`."""
+    line, rest = _first_line(content)
+    header, stream = _decoded(line, Header), BytesIO(rest)
+    return header, {name: stream.read(one.size) for name, one in header.sections.items() if not one.is_apart}
+
+
+def decode_counts(section: bytes, kind: type[T]) -> T:
+    """Decodes `Reads` or `Minutes`. Raises `DamagedSummary`."""
+    return _decoded(_first_line(section)[0], kind)
+
+
+def records_line(file: str, records: list[bytes]) -> bytes:
+    """Returns a line of kept records. It is also the JSON of a log file, so it is read by the same code."""
+    joined = b",".join(records).replace(b"\n", b" ")  # Only a reformatted log file has line breaks.
+    return b"".join((_FILE_FIELD, msgspec.json.encode(file), _RECORDS_FIELD, joined, b"]}"))
+
+
+def records_lines(section: bytes) -> Iterator[tuple[str, bytes]]:
+    """Yields a section's lines of kept records, each with its log file's base name. Raises `DamagedSummary`."""
+    try:
+        with GzipFile(fileobj=BytesIO(section)) as lines:
+            while line := lines.readline(LINE_BYTES_MAX):
+                yield _decoded(line[len(_FILE_FIELD) : line.find(_RECORDS_FIELD)], str), line
+    except (OSError, EOFError, zlib.error) as error:
+        raise DamagedSummary(f"it can't be unpacked: {error}") from None
+
+
+def _first_line(content: bytes) -> tuple[bytes, bytes]:
+    """Returns the data of the first gzip member, and the compressed rest."""
+    member = zlib.decompressobj(_GZIP)
+    try:
+        line = member.decompress(content, LINE_BYTES_MAX)
+    except zlib.error as error:
+        raise DamagedSummary(f"it can't be unpacked: {error}") from None
+    if not member.eof:
+        raise DamagedSummary(f"a line is cut off, or has more than {LINE_BYTES_MAX:,} bytes")
+    return line, member.unused_data
+
+
+def _decoded(text: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedSummary(f"it isn't a summary: {error}") from None

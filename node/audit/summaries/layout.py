@@ -1,0 +1,54 @@
+"""The names of summaries. They lie outside `AWSLogs/`, which CloudTrail's readers scan.
+
+    Summaries/<account>/files-1/<region>/<year>/<month>/<day>/<minute>_<mark>.jsonl.gz               a file summary
+    Summaries/<account>/days-1/<region>/<year>/<month>/<day>/<count>_<hash>_<attempt>.jsonl.gz       a day summary
+    Summaries/<account>/days-1/<region>/<year>/<month>/<day>/<the same>_<section>_<hash>.jsonl.gz    a large section
+
+The 1 is the format's version. Summaries are never overwritten, so another format needs other names.
+"""
+
+import re
+from collections.abc import Collection
+from hashlib import sha256
+from typing import Final
+
+SUMMARIES: Final = "Summaries/"
+OF_FILES: Final = "files-1"
+OF_DAYS: Final = "days-1"
+SUFFIX: Final = ".jsonl.gz"
+DAY_SUMMARY: Final = re.compile(r"(\d{6})_[0-9a-f]{16}_\d\.jsonl\.gz", re.ASCII)
+"""Matches a day summary's base name. The group is the number of log files that the day had when it was merged."""
+
+
+def folder_of(name: str) -> str:
+    return name[: name.rfind("/") + 1]
+
+
+def base_name(name: str) -> str:
+    return name.rpartition("/")[2]
+
+
+def summary_folder(log_folder: str, kind: str) -> str:
+    """Maps a directory at or below `AWSLogs/<account>/CloudTrail/` to that of `OF_FILES` or `OF_DAYS`."""
+    _, account, _, rest = log_folder.split("/", 3)
+    return f"{SUMMARIES}{account}/{kind}/{rest}"
+
+
+def log_folder_of(summary_name: str) -> str:
+    _, account, _, rest = folder_of(summary_name).split("/", 3)
+    return f"AWSLogs/{account}/CloudTrail/{rest}"
+
+
+def file_summary_name(log_name: str) -> str:
+    minute_and_mark = base_name(log_name).split("_", 3)[3].removesuffix(".json.gz")
+    return f"{summary_folder(folder_of(log_name), OF_FILES)}{minute_and_mark}{SUFFIX}"
+
+
+def day_summary_prefix(log_names: Collection[str]) -> str:
+    """Returns a day summary's name up to its attempt. A late log file changes it, and so calls for a new summary."""
+    listed = sha256("\n".join(sorted(log_names)).encode(errors="replace")).hexdigest()[:16]
+    return f"{summary_folder(folder_of(min(log_names)), OF_DAYS)}{len(log_names):06}_{listed}_"
+
+
+def section_name(summary_name: str, section: str, checksum: str) -> str:
+    return f"{summary_name.removesuffix(SUFFIX)}_{section}_{checksum[:16]}{SUFFIX}"

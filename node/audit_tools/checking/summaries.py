@@ -1,0 +1,123 @@
+"""Finds summaries that contradict the log files which a verification has read. Summaries aren't signed.
+
+A damaged summary is no finding, because readers don't use it. They do use the intact sections of a summary whose other
+sections are damaged, so each section is compared by itself.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from keycluster.node.audit.summaries import layout
+from keycluster.node.audit.summaries.builder import FileSummaryBuilder
+from keycluster.node.audit.summaries.content import DamagedSummary, Header, Section, checksum, records_lines
+from keycluster.node.audit.summaries.layout import base_name, folder_of
+from keycluster.node.audit_tools.checking.report import Finding
+from keycluster.node.audit_tools.reading.events import split_records
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.sources import Source
+from keycluster.node.audit_tools.reading.summaries import (
+    UNUSABLE,
+    StoredSummary,
+    Summary,
+    add_records,
+    by_folder,
+    day_number,
+    day_summaries,
+)
+from keycluster.node.audit_tools.summarising import Silent, merged
+
+CONTRADICTS: Final = "contradicts the records that it summarises: use --no-summaries until it is deleted"
+
+
+class SummaryCheck:
+    """Checks the summaries of one account in one region."""
+
+    def __init__(self) -> None:
+        self._findings: list[Finding] = []
+        self._confirmed: dict[TrailFile, bool] = {}
+        """The log files that were read, each with whether it has a file summary that agrees with it."""
+
+    def add_log(self, name: str, sources: Sequence[Source], parts: Iterable[bytes]) -> None:
+        """Checks the file summaries of a log file, which is in each of `sources`."""
+        if (newest := newest_in(name)) is not None:
+            for file in (TrailFile(source, name, newest) for source in sources):
+                self._confirmed[file] = self._check_file(file, parts)
+
+    def _check_file(self, file: TrailFile, parts: Iterable[bytes]) -> bool:
+        name, building = layout.file_summary_name(file.name), FileSummaryBuilder(day_number(file))
+        try:
+            stored = StoredSummary(file.source, name)
+        except UNUSABLE:
+            return False
+        with suppress(DamagedFile):  # No node stores a summary of a file that it can't summarise.
+            for part in parts:
+                add_records(building, part)
+            if _agrees(stored, *building.finish(base_name(file.name))):
+                return True
+        self._findings.append(Finding(name, CONTRADICTS))
+        return False
+
+    def finish(self) -> list[Finding]:
+        """Checks the day summaries all of whose log files were read, and returns all findings. Raises OSError."""
+        for files in by_folder(self._confirmed):
+            for name, stored in _day_summaries(files[0].source, folder_of(files[0].name)):
+                covered = [file for file in files if file.name in stored.names]
+                if len(covered) == len(stored.names):
+                    expected = merged(
+                        covered, Silent(), memory_bytes=math.inf, trusts=self._confirmed.__getitem__
+                    ).finish()
+                    if not _agrees(stored, *expected):
+                        self._findings.append(Finding(name, CONTRADICTS))
+        return self._findings
+
+
+def _day_summaries(source: Source, folder: str) -> Iterator[tuple[str, StoredSummary]]:
+    with suppress(*UNUSABLE):
+        for name in day_summaries(source, folder).get(folder, ()):
+            with suppress(*UNUSABLE):
+                yield name, StoredSummary(source, name)
+
+
+def _agrees(stored: StoredSummary, header: Header, sections: Mapping[Section, bytes]) -> bool:
+    if (
+        msgspec.structs.replace(stored.header, sections={}) != header
+        or stored.header.sections.keys() != sections.keys()
+    ):
+        return False
+    for section, content in sections.items():
+        if stored.header.sections[section].sha256 == checksum(content):
+            continue
+        try:
+            found = stored.load({section})
+        except UNUSABLE:
+            continue
+        try:
+            if _fingerprint(found) != _fingerprint(Summary.of(found.source, found.folder, header, {section: content})):
+                return False
+        except (DamagedSummary, DamagedFile):
+            return False
+    return True
+
+
+def _fingerprint(summary: Summary) -> object:
+    """Returns a value that depends on the summary's content, but not on its compression or on the order of merging."""
+    reads, encode = summary.reads, msgspec.json.Encoder(order="deterministic").encode
+    columns = (reads.kind, reads.caller, reads.target, reads.place, reads.number, reads.calls, reads.first, reads.last)
+    rows = (
+        # Without the last call's file: a redelivered record is in two.
+        (reads.kinds[kind], reads.callers[caller], reads.targets[target], reads.places[place][0], values)
+        for kind, caller, target, place, *values in zip(*columns, strict=True)
+    )
+    minutes = ((kind, sorted(calls.items())) for kind, calls in summary.minutes)
+    kept = defaultdict[str, bytes](bytes)
+    for content in summary.kept.values():
+        for file, line in records_lines(content):
+            for record in split_records(line):
+                kept[file] = sha256(kept[file] + bytes(record)).digest()
+    return sorted(sha256(encode(row)).digest() for row in rows), sorted(map(encode, minutes)), kept

@@ -1,0 +1,63 @@
+"""The entry point of the helper process that merges one day's summaries (`node/audit/summaries/merge_schedule.py`)."""
+
+import os
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
+from keycluster.node.audit.lookup_messages import MergeTask
+from keycluster.node.audit.summaries.builder import DAY_MEMORY_MAX, DAY_S
+from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
+from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
+from keycluster.node.audit_tools.summarising import Silent, Summariser, days_of
+from keycluster.node.system.environment import open_bucket
+from keycluster.node.system.helper_process import receive_message, send_message, yield_to_node
+
+BASE_BYTES: Final = 64 << 20
+"""The process's memory without a summary."""
+BUILDER_PART: Final = 2
+"""A builder gets this part of the rest, because encoding it takes about as much again."""
+PREFETCH_BYTES: Final = 8 << 20
+
+
+def merge(task: MergeTask, source: Source) -> str:
+    """Returns the last account's failure, or "". One account's failure doesn't keep the others from being merged."""
+    day, failure = datetime.fromtimestamp(task.day * DAY_S, UTC).date(), ""
+    summariser = Summariser(
+        Silent(), memory_bytes=min(DAY_MEMORY_MAX, (task.memory_bytes - BASE_BYTES) // BUILDER_PART)
+    )
+    for files in days_of(source, first=day, last=day, region=task.region):
+        try:
+            if not summariser.is_merged(files):
+                summariser.summarise_files(files)
+                summariser.merge_day(files)
+        except MemoryError:
+            failure = f"it needs more than {task.memory_bytes >> 20} MiB, its share of the node's memory"
+        except OSError as error:
+            failure = str(error)
+    return failure
+
+
+def _open(store: bytes | Bucket, resources: ExitStack) -> Source:
+    if isinstance(store, Bucket):
+        return BucketSource(open_bucket(store), resources.enter_context(event_loop()), prefetch_bytes=PREFETCH_BYTES)
+    return DirectorySource(Path(os.fsdecode(store)))
+
+
+def main() -> None:
+    task = msgspec.msgpack.decode(receive_message(), type=MergeTask)
+    yield_to_node(memory_bytes_max=task.memory_bytes)
+    with ExitStack() as resources:
+        try:
+            failure = merge(task, _open(task.store, resources))
+        except (OSError, SourceFailed, ObjectStoreUnfit) as error:
+            failure = str(error)
+        send_message(failure.encode(errors="replace"))
+
+
+if __name__ == "__main__":
+    main()

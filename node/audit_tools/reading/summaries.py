@@ -1,0 +1,344 @@
+"""Reads log files through their summaries (`node/audit/summaries/`), with the result of a full scan.
+
+A stored summary is used only if it is intact, all its log files are among those asked for, and none of its records has
+been counted already. Every other file is scanned. So a late, missing or damaged summary costs only time.
+"""
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from itertools import groupby
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import astuple
+
+from keycluster.cluster.wire.arn import account_of
+from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
+from keycluster.node.audit.cloudtrail import KMS, event_at, uuid_text
+from keycluster.node.audit.summaries import builder, layout
+from keycluster.node.audit.summaries.builder import DAY_S, FileSummaryBuilder
+from keycluster.node.audit.summaries.content import (
+    COUNTED,
+    EVENT_SECTIONS,
+    KEPT,
+    OBJECT_BYTES_MAX,
+    DamagedSummary,
+    Header,
+    Kind,
+    Minutes,
+    Reads,
+    Section,
+    Target,
+    checksum,
+    decode_counts,
+    decode_summary,
+    records_lines,
+)
+from keycluster.node.audit.summaries.layout import base_name, folder_of
+from keycluster.node.audit.summaries.positions import ChainRange, Positions
+from keycluster.node.audit_tools.reading.events import (
+    Additional,
+    Chain,
+    Event,
+    Identity,
+    Parameters,
+    Resource,
+    is_plain,
+    split_records,
+)
+from keycluster.node.audit_tools.reading.files import ALWAYS, DamagedFile, Period, Reporter, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.sources import Source, SourceFailed, Span
+
+T = TypeVar("T")
+
+UNUSABLE: Final = (DamagedSummary, OSError, SourceFailed)
+"""The errors of a summary that can't be read. Credentials may allow reading only `AWSLogs/`, so none is fatal."""
+
+
+class CountedRow(NamedTuple):
+    """Calls with the same operation, outcome, keys, and caller apart from its session."""
+
+    event: Event
+    """Stands in for their records. `calls` is their number, and its id, time and position are the last one's."""
+    first: int
+    last: int
+    """`first` and `last` are Unix seconds."""
+    file: TrailFile
+    """The log file with the last call's record."""
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The sections that were asked for of one summary. Its log files are in one directory."""
+
+    source: Source
+    folder: str
+    header: Header
+    reads: Reads
+    minutes: Minutes
+    kept: Mapping[Section, bytes]
+
+    @classmethod
+    def of(cls, source: Source, folder: str, header: Header, sections: Mapping[Section, bytes]) -> "Summary":
+        """Raises `DamagedSummary`."""
+        reads = decode_counts(sections[Section.READS], Reads) if Section.READS in sections else Reads()
+        minutes = decode_counts(sections[Section.MINUTES], Minutes) if Section.MINUTES in sections else []
+        if reads.places and not {file for _, file in reads.places} <= {file.name for file in header.files}:
+            raise DamagedSummary("it counts calls of a file that it doesn't cover")
+        return cls(source, folder, header, reads, minutes, {one: sections[one] for one in sections if one in KEPT})
+
+    @property
+    def names(self) -> list[str]:
+        """The full names of its log files."""
+        return [self.folder + file.name for file in self.header.files]
+
+    @property
+    def day(self) -> date:
+        """The day of its log files, and of all its counted calls."""
+        return self.file(self.header.files[0].name).newest.date()
+
+    def file(self, name: str) -> TrailFile:
+        """Returns the log file with this base name. Raises `DamagedSummary`."""
+        if "/" in name or (newest := newest_in(name)) is None:
+            raise DamagedSummary("it names something other than a log file")
+        return TrailFile(self.source, self.folder + name, newest)
+
+    def records(
+        self, decode: Callable[[TrailFile, bytes], T], reporter: Reporter, sections: Collection[Section] = KEPT
+    ) -> Iterator[tuple[TrailFile, T]]:
+        """Like `files.read_parts`, for the kept records. They may be duplicates, or outside the reader's period."""
+        for content in (content for section, content in self.kept.items() if section in sections):
+            try:
+                for name, line in records_lines(content):
+                    file = self.file(name)
+                    try:
+                        yield file, decode(file, line)
+                    except DamagedFile as damage:
+                        reporter.cannot_read(file, str(damage))
+            except DamagedSummary as damage:  # Its checksum was right, so it was written like this.
+                reporter.cannot_read(self.file(self.header.files[0].name), f"its summary is invalid: {damage}")
+
+    def rows(
+        self, *, kind: Callable[[Kind], bool] | None = None, target: Callable[[Target], bool] | None = None
+    ) -> Iterator[CountedRow]:
+        """Yields the counted calls whose kind and target pass these tests. Each test runs once for each value."""
+        reads = self.reads
+        numbers: Sequence[int] = range(len(reads.calls))
+        if target is not None:
+            targets = list(map(target, reads.targets))
+            numbers = [row for row, index in enumerate(reads.target) if targets[index]] if any(targets) else ()
+        if kind is not None:
+            kinds = list(map(kind, reads.kinds))
+            numbers = [row for row in numbers if kinds[reads.kind[row]]] if any(kinds) else ()
+        return map(self.row, numbers)
+
+    def row(self, row: int) -> CountedRow:
+        reads = self.reads
+        kind, caller = reads.kinds[reads.kind[row]], reads.callers[reads.caller[row]]
+        keys, *key_names = astuple(reads.targets[reads.target[row]])
+        (incarnation, file), number = reads.places[reads.place[row]], reads.number[row]
+        origin = tuple(Identity(*astuple(one)) for one in caller.session_origin)
+        event = Event(
+            event_id=uuid_text(event_at(incarnation, kind.recipient_account_id, number)),
+            event_time=datetime.fromtimestamp(reads.last[row], UTC),
+            event_name=kind.event_name,
+            event_source=KMS,
+            aws_region=kind.aws_region,
+            recipient_account_id=kind.recipient_account_id,
+            user_agent=CONSOLE_USER_AGENT if kind.is_console else None,
+            error_code=kind.error_code,
+            user_identity=Identity(*astuple(caller.user_identity)),
+            request_parameters=Parameters(*key_names),
+            resources=[Resource(arn, account_of(arn)) for arn in keys] or None,
+            additional_event_data=Additional(Chain(incarnation, number, session_origin=origin), reads.calls[row]),
+            read_only=True,
+        )
+        return CountedRow(event, reads.first[row], reads.last[row], self.file(file))
+
+
+class StoredSummary:
+    """A summary's object, of which only the header is decoded. The constructor and `load` raise `UNUSABLE`."""
+
+    def __init__(self, source: Source, name: str) -> None:
+        self._source = source
+        self._name = name
+        self._folder = layout.log_folder_of(name)
+        self.header, self._sections = decode_summary(source.read(name, OBJECT_BYTES_MAX))
+        self.names = {self._folder + file.name for file in self.header.files}
+        """The full names of its log files."""
+        first = self.header.files[0].name
+        if "/" in first or newest_in(first) is None or not first.startswith(f"{name.split('/')[1]}_"):
+            raise DamagedSummary("it isn't about its account's log files")
+
+    def load(self, sections: Collection[Section] = frozenset(Section)) -> Summary:
+        loaded = {}
+        for section, stored in self.header.sections.items():
+            if section in sections:
+                apart = layout.section_name(self._name, section, stored.sha256)
+                content = self._source.read(apart, OBJECT_BYTES_MAX) if stored.is_apart else self._sections[section]
+                if checksum(content) != stored.sha256:
+                    raise DamagedSummary(f"its section {section} has the wrong checksum")
+                loaded[section] = content
+        return Summary.of(self._source, self._folder, self.header, loaded)
+
+
+class SummaryReader:
+    """Serves one search or bill. It counts each call once, over all the files that it is given."""
+
+    def __init__(
+        self,
+        sections: Collection[Section],
+        reporter: Reporter,
+        *,
+        period: Period = ALWAYS,
+        uses_stored: bool = True,
+        counted: Iterable[ChainRange] = (),
+    ) -> None:
+        """Only calls in `period` are counted. To continue another reader's work, pass its `counted`."""
+        self.counted = Positions(counted)
+        self._sections = frozenset(sections)
+        self._reporter = reporter
+        self._seconds = range(math.ceil(period.begin.timestamp()), math.ceil(period.end.timestamp()))
+        self._uses_stored = uses_stored
+        names = "|".join(name for name, section in EVENT_SECTIONS.items() if section in self._sections)
+        is_by_name = self._sections <= set(EVENT_SECTIONS.values())
+        self._prefilter = re.compile(f'"eventName"\\s*:\\s*"(?:{names})"'.encode()) if is_by_name else None
+
+    def read(self, files: Iterable[TrailFile]) -> Iterator[Summary]:
+        """Yields summaries that together cover the files, which must be sorted by day, forwards or backwards."""
+        for found in self.cover(files):
+            yield from [found] if isinstance(found, Summary) else self.scan(found)
+
+    def cover(self, files: Iterable[TrailFile]) -> Iterator[Summary | TrailFile]:
+        """Yields, for each day in turn, its stored summaries and then the files that they don't cover."""
+        for _, of_day in groupby(files, lambda file: file.newest.date()):
+            day = list(of_day)
+            covered = set[str]()
+            for find in (self.of_day, self.of_files):
+                for folder in by_folder(day):
+                    for summary in find([file for file in folder if file.name not in covered]):
+                        covered.update(summary.names)
+                        yield summary
+            left = [file for file in day if file.name not in covered]
+            for source in {file.source for file in left}:
+                source.expect([file.name for file in left if file.source == source])
+            yield from left
+
+    def of_day(self, files: Sequence[TrailFile]) -> Iterator[Summary]:
+        """Yields the usable day summary that covers most of these files, if any. They must be in one directory."""
+        if files and self._uses_stored:
+            source, by_name = files[0].source, {file.name: file for file in files}
+            folder, names = folder_of(files[0].name), list[str]()
+            with suppress(OSError):
+                names += day_summaries(source, folder).get(folder, ())
+            for name in names:
+                if (summary := self._claim(source, name, by_name)) is not None:
+                    yield summary
+                    return
+
+    def of_files(self, files: Sequence[TrailFile]) -> Iterator[Summary]:
+        """Yields the usable file summaries of these files, in their order. They must be in one source."""
+        if files and self._uses_stored:
+            source, names = files[0].source, [layout.file_summary_name(file.name) for file in files]
+            source.expect(names)
+            for file, name in zip(files, names, strict=True):
+                if (summary := self._claim(source, name, {file.name: file})) is not None:
+                    yield summary
+
+    def _claim(self, source: Source, name: str, files: Mapping[str, TrailFile]) -> Summary | None:
+        if not self._uses_stored:
+            return None
+        try:
+            stored, sections = StoredSummary(source, name), self._sections
+            if not stored.names <= files.keys() or self.counted.overlaps(stored.header.chains):
+                return None
+            if stored.header.read_times is not None and sections & COUNTED:
+                first, last = stored.header.read_times
+                if last < self._seconds.start or first >= self._seconds.stop:
+                    sections -= COUNTED
+                elif first not in self._seconds or last not in self._seconds:
+                    return None
+            summary = stored.load(sections)
+        except SourceFailed:  # Each further summary could take a timeout. The log files show whether the store is down.
+            self._uses_stored = False
+            return None
+        except UNUSABLE:
+            return None
+        self.counted.update(stored.header.chains)
+        for covered in summary.names:
+            self._reporter.reads(files[covered])
+        return summary
+
+    def has_counted(self, event: Event) -> bool:
+        """Whether a summary that this reader has yielded covers the record. For callers that scan files themselves."""
+        return self.counted.has(event.chain.incarnation, event.recipient_account_id, event.chain.number)
+
+    def scan(self, file: TrailFile) -> Iterator[Summary]:
+        """Summarises a log file from its records, and reports it if it can't be read."""
+        self._reporter.reads(file)
+        try:
+            yield from self.summarise(file, file.parts())
+        except DamagedFile as damage:
+            self._reporter.cannot_read(file, str(damage))
+        except OSError as error:
+            self._reporter.cannot_read(file, error.strerror or str(error))
+
+    def summarise(self, file: TrailFile, parts: Iterable[bytes]) -> Iterator[Summary]:
+        """Yields one summary of a file's parts, or several if one would be too large. Raises `DamagedFile`."""
+        building = self._begin(file)
+        for part in parts:
+            if building.memory > builder.FILE_MEMORY_MAX:
+                yield self._finish(file, building)
+                building = self._begin(file)
+            if self._prefilter is None or self._prefilter.search(part) or not is_plain(part):
+                add_records(building, part)
+        yield self._finish(file, building)
+
+    def _begin(self, file: TrailFile) -> FileSummaryBuilder:
+        seconds = self._seconds if self._sections & COUNTED else range(0)
+        return FileSummaryBuilder(day_number(file), skipped=self.counted, seconds=seconds)
+
+    def _finish(self, file: TrailFile, building: FileSummaryBuilder) -> Summary:
+        header, sections = building.finish(base_name(file.name))
+        wanted = {section: content for section, content in sections.items() if section in self._sections}
+        try:
+            summary = Summary.of(file.source, folder_of(file.name), header, wanted)
+        except DamagedSummary as damage:
+            raise DamagedFile(f"it can't be summarised: {damage}") from None
+        self.counted.update(header.chains)
+        return summary
+
+
+def day_number(file: TrailFile) -> int:
+    return int(file.newest.timestamp()) // DAY_S
+
+
+def add_records(building: FileSummaryBuilder, part: bytes) -> None:
+    """Adds the records of a log file, or of one of its parts. Raises `DamagedFile`."""
+    try:
+        for text in split_records(part):
+            building.add(text)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedFile(f"it isn't a file of the trail: {error}") from None
+
+
+def by_folder(files: Iterable[TrailFile]) -> Iterable[list[TrailFile]]:
+    """Groups files by source and directory, and so by account, region and day."""
+    folders = defaultdict[tuple[Source, str], list[TrailFile]](list)
+    for file in files:
+        folders[file.source, folder_of(file.name)].append(file)
+    return folders.values()
+
+
+def day_summaries(source: Source, log_folder: str) -> dict[str, list[str]]:
+    """Lists the day summaries for a directory of log files and all below it, fullest first. Raises OSError."""
+    found = defaultdict[str, list[str]](list)
+    for name in source.names([Span(layout.summary_folder(log_folder, layout.OF_DAYS))]):
+        if layout.DAY_SUMMARY.fullmatch(base_name(name)):
+            found[layout.log_folder_of(name)].insert(0, name)
+    return found
