@@ -76,7 +76,7 @@ class RecentCalls(Shape, frozen=True, kw_only=True):
     checked: int = 0
     """The number of successful calls that were checked."""
     since: UnixSeconds | None = None
-    """The start of the period that was searched: 30 days ago, unless the trail is shorter or time ran out."""
+    """The start of the period that was searched: midnight 30 days ago, unless the trail is shorter or time ran out."""
     omissions: tuple[str, ...] = ()
     """The calls of the last 30 days that weren't checked."""
     affected: tuple[AffectedCalls, ...] = ()
@@ -188,7 +188,7 @@ async def _checked(
     actions: tuple[str, ...] = ("",),
 ) -> RecentCalls:
     """Runs each check on the key's recent calls whose action has one of these prefixes. `checks` is by `key_arn`."""
-    start = time.time() - DAYS * 86_400
+    start = (time.time() // 86_400 - DAYS) * 86_400  # A whole day has one summary, and a part of it hundreds.
     request = LookupEventsRequest(key=key_arn, result="success", start_time=start, group_by_caller=True)
     if sessions is not None:  # Otherwise any session's name may matter, and only a scan finds the names.
         request = replace(request, group_by_role=True)

@@ -193,4 +193,6 @@ def _totals(groups: Iterable[CallerEvents], caller_of: Callable[[TrailEvent], tu
         total.started_by.update(group.latest.session_origin[:1])
         total.errors += group.errors
         total.operations[group.latest.operation or group.latest.event_name] += group.events
+    for total in totals.values():  # `most_common` breaks ties by this order, which mustn't depend on the pages.
+        total.operations = Counter(dict(sorted(total.operations.items())))
     return sorted(totals.values(), key=lambda total: (-total.events, total.principal, sorted(total.started_by)))

@@ -6,11 +6,10 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.client.trail_search import by_caller
-from keycluster.node.audit_tools.lookup import pages
-from keycluster.node.audit_tools.lookup.summaries import Summaries
+from keycluster.node.audit_tools.lookup import paging
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.untraced import UNTRACED_TEXT
-from tests.support.node.audit_tools.lookup.searches import all_pages, summarised
+from tests.support.node.audit_tools.lookup.searches import all_pages, both_ways
 from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, moment
 from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
 
@@ -74,10 +73,10 @@ def query(capsys, *words):
 def test_omissions_and_notes(trail, capsys, monkeypatch, *, fields, text, is_said):
     options = [f"--{OPTIONS.get(name, name)}={value}" for name, value in fields.items()]
     assert (text in query(capsys, trail, *options).err) == is_said
-    monkeypatch.setattr(pages, "WORK_MIN", 0)
+    monkeypatch.setattr(paging, "WORK_MIN", 0)
     fields = {name: moment(value).timestamp() if name == "end_time" else value for name, value in fields.items()}
-    for summaries in (Summaries(), summarised(DirectorySource(trail))):
-        *_, last = all_pages(DirectorySource(trail), summaries, **fields)
+    for way in both_ways(trail):
+        *_, last = all_pages(DirectorySource(trail), **way, **fields)
         assert (text in " ".join((*last.notes, *last.omissions))) == is_said
 
 
@@ -87,9 +86,9 @@ def test_totals_add_up_counted_calls(trail, capsys):
     }
     assert totals[OTHER] == (31, 30)
     source = DirectorySource(trail)
-    for summaries in (Summaries(), summarised(source)):
-        groups = [one for page in all_pages(source, summaries, group_by_caller=True) for one in page.callers]
-        counts = [one for page in all_pages(source, summaries, interval_seconds=60) for one in page.counts]
+    for way in both_ways(source.root):
+        groups = [one for page in all_pages(source, **way, group_by_caller=True) for one in page.callers]
+        counts = [one for page in all_pages(source, **way, interval_seconds=60) for one in page.counts]
         for found in (by_caller(groups), counts):
             assert (sum(one.events for one in found), sum(one.errors for one in found)) == (40, 37)
 
@@ -137,8 +136,8 @@ def test_a_session_is_found_by_its_origin_or_reported(tmp_path, capsys, *, origi
     ]
     printed, said = query(capsys, tmp_path, *options)
     assert (len(printed.splitlines()), UNTRACED_TEXT in said) == (count, is_said)
-    for summaries in (Summaries(), summarised(DirectorySource(tmp_path))):
-        [page] = all_pages(DirectorySource(tmp_path), summaries, **fields)
+    for way in both_ways(tmp_path):
+        [page] = all_pages(DirectorySource(tmp_path), **way, **fields)
         assert (len(page.events), UNTRACED_TEXT in page.omissions) == (count, is_said)
 
 

@@ -5,9 +5,10 @@ import json
 import pytest
 import trio
 
-from keycluster import KeyClient
+from keycluster import Credentials, KeyClient
 from keycluster.client import recent_calls as module
 from keycluster.client.endpoints import Endpoints, read_endpoints
+from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
 from tests.support.region.delivered_events import delivered
 
@@ -60,6 +61,36 @@ def test_a_rare_caller_is_checked(check, elements, expected):
 def test_callers_that_time_did_not_suffice_for_are_counted(check, monkeypatch):
     monkeypatch.setattr(module, "CALLS_PER_REQUEST", 1)
     assert "2 of 3 pairs" in check(None, 0).omissions[-1]
+
+
+def test_a_role_is_one_caller_and_conditional_if_a_sessions_name_matters(site):
+    account = site.new_account()
+    client, root = account.client, allow("kms:*", account.id)
+    role = client.iam.create_role(role_name="api", assume_role_policy_document=trust_policy({"AWS": account.id})).role
+    sessions, starter = f"arn:aws:sts::{account.id}:assumed-role/api/", site.client(account.user("ci", allow("sts:*")))
+    for_role, for_a, for_b = (allow("kms:Encrypt", arn) for arn in (role.arn, f"{sessions}aa", f"{sessions}bb"))
+    keys = [client.create_key(policy=policy(root, *some)).key_metadata.arn for some in ([for_role], [for_a, for_b])]
+    for name in ("aa", "bb"):
+        given = starter.sts.assume_role(role_arn=role.arn, role_session_name=name).credentials
+        session = site.client(Credentials(given.access_key_id, given.secret_access_key))
+        for key in keys:
+            session.encrypt(key_id=key, plaintext=b"x")
+    delivered(site.operator.client, client, 4, operation="Encrypt")
+    region = read_endpoints(site.region.endpoints_file)
+
+    async def preview(key, statements):
+        async with KeyClient(Endpoints(region.region, region.nodes, account.root, region.ca_file)) as own:
+            found = await module.recent_calls(own, key, policy(root, *statements), seconds=60)
+        assert (found.checked, found.omissions) == (2, ())
+        return [(one.principal, one.count, one.decision.access, one.is_last_denied) for one in found.affected]
+
+    for key in keys:
+        assert trio.run(preview, key, [for_role]) == []
+        assert trio.run(preview, key, []) == [(f"{sessions}*", 2, "denied", True)]
+        assert trio.run(preview, key, [for_a]) == [(f"{sessions}*", 2, "conditional", True)]
+        assert trio.run(preview, key, [for_role, for_a | {"Effect": "Deny"}]) == [
+            (f"{sessions}*", 2, "conditional", False)
+        ]
 
 
 @pytest.mark.parametrize("by_alias", [True, False])

@@ -115,6 +115,12 @@ def test_random_filters(busy, capsys, seed):
         assert sorted(found, key=lambda one: one["eventID"]) == sorted(expected, key=lambda one: one["eventID"])
         totals = json.loads(run(capsys, *words, *source, "--json", "--by-caller"))
         assert {one["caller"]: one["calls"] for one in totals} == callers
+        roles = run(capsys, *words, *source, "--json", "--by-role")
+        assert roles == run(capsys, *words, *source, "--json", "--by-role", "--no-summaries")
+        assert sum(one["calls"] for one in json.loads(roles)) == len(expected)
+    lines = browser.get(f"/audit/export?view=callers&by=role&{urlencode(filters)}").response.text.splitlines()
+    shown = [(row["principal"], int(row["events"])) for row in csv.DictReader(lines)]
+    assert shown == [(one["caller"], one["calls"]) for one in json.loads(roles)]
 
 
 def test_the_trail_has_every_kind_of_link(busy):

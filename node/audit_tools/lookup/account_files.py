@@ -2,7 +2,7 @@
 
 import heapq
 from collections.abc import Iterable, Iterator
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from itertools import groupby
 from typing import Final
 
@@ -34,16 +34,17 @@ class AccountFiles:
 
     def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
         """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
-        return map(self.files_of, self.names_by_day(first, last))
+        return (self.files_of(self.names_in(folder)) for folder in self.day_folders(first, last))
 
     def files_of(self, names: Iterable[str]) -> list[TrailFile]:
         return [TrailFile(self.source, name, newest) for name in names if (newest := newest_in(name))]
 
-    def names_by_day(self, first: date, last: date) -> Iterator[list[str]]:
-        """Like `by_day`, without the cost of parsing the names."""
-        for folder in self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}"):
-            start = f"{folder}{self._start}{folder.removeprefix(self._folder).replace('/', '')}T"
-            yield [name for name in self.source.names([Span(folder)]) if name.startswith(start)][::-1]
+    def day_folders(self, first: date, last: date) -> Iterator[str]:
+        return self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}")
+
+    def names_in(self, folder: str) -> list[str]:
+        start = f"{folder}{self._start}{folder.removeprefix(self._folder).replace('/', '')}T"
+        return [name for name in self.source.names([Span(folder)]) if name.startswith(start)][::-1]
 
     def start(self) -> datetime | None:
         """Returns the start of the first day with files, if there is one. Raises OSError."""
@@ -60,7 +61,7 @@ class AccountFiles:
 
 
 class OperatorFiles(AccountFiles):
-    """An operator's account's files, merged with the region's. `names_by_day` and `start` cover only the account."""
+    """An operator's account's files, merged with the region's. `day_folders` and `start` cover only the account."""
 
     def __init__(self, source: Source, region: str, account: str) -> None:
         super().__init__(source, region, account)
@@ -76,6 +77,11 @@ class OperatorFiles(AccountFiles):
         own, regions = filter(None, super().by_day(first, last)), filter(None, self._regions.by_day(first, last))
         for _, days in groupby(heapq.merge(own, regions, key=_day_of, reverse=True), key=_day_of):
             yield sorted((file for day in days for file in day), key=self.tail, reverse=True)
+
+
+def before_day_of(moment: datetime) -> str:
+    """Returns a tail that sorts before all files of this day, and after all earlier ones."""
+    return f"{moment - timedelta(days=1):%Y%m%d}T2359Z_~.json.gz"
 
 
 def _day_of(files: list[TrailFile]) -> date:

@@ -8,9 +8,8 @@ from typing import Final
 import msgspec
 from msgspec import Raw, Struct
 
-from keycluster.node.audit_tools.lookup.summaries import second_of
 from keycluster.node.audit_tools.reading.events import Time, is_plain, split_records
-from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
+from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, TrailFile
 
 CACHE_BYTES_MAX: Final = 256 << 20
 """Enough for the files of four full spool segments."""
@@ -75,5 +74,6 @@ def split_by_second(file: TrailFile, content: bytes) -> SplitFile:
     for record, text in zip(dated, split_records(content), strict=True):
         by_time[record.time].append(text)
     for moment, texts in by_time.items():
-        by_second[second_of(file, moment)] += texts
+        # Pages rely on no record being later than its file's name says.
+        by_second[int((moment if DATED <= moment <= file.newest else file.newest).timestamp())] += texts
     return SplitFile(by_second, is_plain(content), len(content))

@@ -4,50 +4,48 @@ A file's name bounds the time of its newest record, so files are read in the ord
 returned once no unread file can have a newer one. A page ends when it is full or its time is up. Its `Cursor` holds all
 the state of the search, so any node with the same store can continue it.
 If the filters need links (`reading/links.py`), the first pages are empty until the node has found them.
+Summaries spare it most files (`reading/excerpts.py`), and most totals need none at all (`total_pages.py`).
 """
 
 import heapq
 import math
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS
-from keycluster.cluster.wire.trail import EventCount, LookupEventsResponse
+from keycluster.cluster.wire.trail import LookupEventsResponse
 from keycluster.node.audit.gaps import omissions_for
 from keycluster.node.audit.lookup_messages import Search, SearchPage
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles
+from keycluster.node.audit_tools.lookup import paging
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles, before_day_of
 from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile, split_by_second
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
-from keycluster.node.audit_tools.lookup.summaries import RECORDS_PER_STEP, Summaries
-from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
+from keycluster.node.audit_tools.lookup.paging import Cursor, Effort, Position, TotalsCursor
+from keycluster.node.audit_tools.lookup.total_pages import TotalsPage
+from keycluster.node.audit_tools.reading.callers import CallerGroup, CallerPage, add_to_group, add_to_role
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
 from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.events import Event, SeenEvents, decode_event, is_plain
+from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, ExcerptFinder, Excerpts
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.filters import check_key_name, operations_named
-from keycluster.node.audit_tools.reading.links import ExtendedQuery, needs_links
+from keycluster.node.audit_tools.reading.links import ExtendedQuery, follows_sessions, needs_links
 from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.query import NEVER, Query, QueryFilter
 from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, moment_of, query_of
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
+from keycluster.node.audit_tools.reading.totals import Histogram, Totals, is_shown, summaries_suffice
 from keycluster.node.audit_tools.reading.untraced import UntracedCalls
 
-PAGE_BYTES_MAX: Final = 400_000
-"""The size of a page's records, unless one alone is larger. It keeps a response within a native frame."""
-INTERVALS_MAX: Final = 2_000
-"""A page of counts ends with the file in which it reaches this many intervals."""
-WORK_MIN: Final = 4 << 20
-"""The bytes that a page reads even if its time is up, so that a busy machine doesn't split up a small search."""
-FILE_WORK: Final = WORK_MIN // 128
-LISTING_WORK: Final = WORK_MIN // 32
-"""The bytes that opening a file and listing a day count as."""
+RECORDS_PER_STEP: Final = 2_000
+"""The records that are decoded together."""
 PARTS_KEPT: Final = 8
 """The parts of a large file that are in memory together."""
 LINK_PAGES_MAX: Final = 300
@@ -60,30 +58,6 @@ SCOPED_TEXT: Final = (
 )
 _SPAN_S: Final = int(FILE_SPAN.total_seconds())
 
-Position = tuple[int, str, int, str]
-"""The sort key of an event, which its duplicates share. It begins with the time in Unix seconds."""
-
-
-class Cursor(Struct, frozen=True, array_like=True):
-    returned: Position = (NEVER, "", 0, "")
-    """All matching events from this position up have been returned."""
-    listed: str = ""
-    """The tail of the last file name that was considered. Only files that sort before it are new to the search."""
-    unfinished: dict[str, int] = {}
-    """The files with events still to return, by the tails of their names, with the time of the newest such event."""
-    split: tuple[str, str] | None = None
-    """The tail of a file whose callers didn't all fit into a page, and the name of the last group that did."""
-    asked_at: float = 0.0
-    """The time of the first page. The links must be at least this recent."""
-    link_pages: int = 0
-    counted: int = 0
-    """The `CountedCalls.total` of the files that were considered."""
-    has_matched: bool = False
-    has_untraced: bool = False
-    """The `UntracedCalls.is_found` of the files that were considered."""
-    slowest: tuple[int, str] | None = None
-    """The first page's `Completeness.slowest`. Later pages don't go back for files that were delivered since."""
-
 
 class _Match(NamedTuple):
     position: Position
@@ -93,25 +67,13 @@ class _Match(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Caches:
-    summaries: Summaries = field(default_factory=Summaries)
     files: FileCache = field(default_factory=FileCache)
     links: LinkIndexes = field(default_factory=LinkIndexes)
 
 
-@dataclass(slots=True)
-class _Effort:
-    """A page's deadline, and the bytes that it has read."""
-
-    deadline: float
-    work: int = 0
-
-    def is_over(self) -> bool:
-        return self.work >= WORK_MIN and time.monotonic() >= self.deadline
-
-
 def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds: float) -> SearchPage:
-    """Returns the page after the search's cursor. Raises `NeverMatches`, OSError and `SourceFailed`."""
-    request, effort = search.request, _Effort(time.monotonic() + seconds)
+    """Returns the page after the search's cursor. Raises `NeverMatches`, `TrailChanged`, OSError and `SourceFailed`."""
+    request, effort = search.request, Effort(time.monotonic() + seconds)
     first = Cursor(asked_at=search.now, slowest=search.completeness.slowest)
     cursor = msgspec.json.decode(search.cursor, type=Cursor) if search.cursor else first
     query = query_of(request)
@@ -126,11 +88,38 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
         counted = CountedCalls(extended.query, cursor.counted)
         counted.are_possible &= not search.needs_all_files  # The AWS API can't report them.
         untraced = UntracedCalls(extended.query, is_found=cursor.has_untraced)
-        page = _Page(files, caches, QueryFilter(extended.query), cursor, effort, counted=counted, untraced=untraced)
-        if request.interval_seconds:
-            found = page.counts(request.interval_seconds)
+        uses_summaries = not request.no_summaries
+        if _adds_up_summaries(search, extended.query, cursor):
+            totals = Totals(
+                extended.query, counted, untraced, interval=request.interval_seconds or 0, account=files.account
+            )
+            adding = TotalsPage(
+                files,
+                extended.query,
+                totals,
+                cursor.totals or TotalsCursor(),
+                effort,
+                counted=counted,
+                uses_summaries=uses_summaries,
+            )
+            found = _result(adding.response(), replace(cursor, totals=adding.cursor), counted, untraced)
         else:
-            found = page.callers() if request.group_by_caller else page.events(request.max_results or 1)
+            page = _Page(
+                files,
+                caches,
+                extended.query,
+                cursor,
+                effort,
+                counted=counted,
+                untraced=untraced,
+                uses_summaries=uses_summaries,
+            )
+            if request.interval_seconds:
+                found = page.counts(request.interval_seconds)
+            elif request.group_by_caller:
+                found = page.callers(by_role=bool(request.group_by_role))
+            else:
+                found = page.events(request.max_results or 1)
     finally:
         files.source.expect(())
     extended.is_caller_known |= search.is_caller_known or cursor.has_matched or _has_matches(found.response)
@@ -156,6 +145,23 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
     return SearchPage(response, found.cursor)
 
 
+def _adds_up_summaries(search: Search, query: Query, cursor: Cursor) -> bool:
+    if cursor.totals is not None or cursor.listed:  # A search ends the way that it began, even if its links change.
+        return cursor.totals is not None
+    request = search.request
+    wants_totals = bool(request.interval_seconds or request.group_by_role)
+    may_use = not (request.no_summaries or search.has_older_nodes)
+    return wants_totals and may_use and summaries_suffice(query, request.interval_seconds or 0)
+
+
+def _result(
+    response: LookupEventsResponse, cursor: Cursor, counted: CountedCalls, untraced: UntracedCalls
+) -> SearchPage:
+    has_matched = cursor.has_matched or _has_matches(response)
+    cursor = replace(cursor, counted=counted.total, has_matched=has_matched, has_untraced=untraced.is_found)
+    return SearchPage(response, "" if response.searched_until is None else msgspec.json.encode(cursor).decode())
+
+
 def _custody_omissions(search: Search, query: Query) -> Iterator[str]:
     names_only_custody = bool(query.operation) and operations_named(query.operation) <= CUSTODY_EVENTS
     if search.is_scoped and (not names_only_custody or query.refused or query.error):
@@ -178,24 +184,25 @@ def _has_matches(response: LookupEventsResponse) -> bool:
 
 
 def _extend(
-    files: AccountFiles, caches: Caches, search: Search, query: Query, cursor: Cursor, *, effort: _Effort
+    files: AccountFiles, caches: Caches, search: Search, query: Query, cursor: Cursor, *, effort: Effort
 ) -> ExtendedQuery | None:
     """Returns None if the page's time is up before the links are complete."""
     if not needs_links(query):
         return ExtendedQuery(query)
-    index, is_unfinished = caches.links.of(files.account), cursor.link_pages >= LINK_PAGES_MAX
-    for size in (
-        () if is_unfinished else index.refresh(files, caches.summaries, asked_at=cursor.asked_at, now=search.now)
-    ):
-        effort.work += LISTING_WORK if size is None else FILE_WORK + size
+    index = caches.links.of(
+        files.account, with_sessions=follows_sessions(query), uses_summaries=not search.request.no_summaries
+    )
+    is_unfinished = cursor.link_pages >= LINK_PAGES_MAX
+    for work in () if is_unfinished else index.refresh(files, asked_at=cursor.asked_at, now=search.now):
+        effort.work += work
         if effort.is_over():
             return None
     extended = index.links.extend(query, accounts=(files.account,), alias_key=search.alias_key)
     if is_unfinished:
         extended.omissions.append(LINKS_UNFINISHED_TEXT)
-    if index.unreadable:
+    if damaged := len(index.unreadable.reasons):
         extended.omissions.append(
-            f"Sessions, alias changes and renames in damaged files are missing: {index.unreadable:,} files."
+            f"Sessions, alias changes and renames in damaged files are missing: {damaged:,} files."
         )
     return extended
 
@@ -205,16 +212,19 @@ class _Page:
         self,
         files: AccountFiles,
         caches: Caches,
-        wanted: QueryFilter,
+        query: Query,
         cursor: Cursor,
-        effort: _Effort,
+        effort: Effort,
         *,
         counted: CountedCalls,
         untraced: UntracedCalls,
+        uses_summaries: bool,
     ) -> None:
         self._files = files
-        self._summaries = caches.summaries
-        self._wanted = wanted
+        self._wanted = wanted = QueryFilter(query)
+        self._finder = ExcerptFinder(
+            lambda: (query, *counted.queries, *untraced.queries), uses_summaries=uses_summaries
+        )
         self._cursor = cursor
         self._effort = effort
         self._opener = _Opener(caches.files, effort)
@@ -224,51 +234,77 @@ class _Page:
         self._untraced = untraced
         self._untraced_filter = QueryFilter(untraced.query)
         self._listed = cursor.listed
-        self._new_files = self._list()
-        self._next = next(self._new_files, None)
-        """The newest file that the search hasn't considered yet."""
+        self._days = self._list()
+        self._unchecked_day: list[TrailFile] = []
+        """All files of the current day, until its summary has been read."""
+        self._queue = deque[TrailFile]()
+        """The current day's files that the search hasn't considered yet, newest first."""
+        self._checked: set[TrailFile] = set()
+        """The files whose own summaries were read last."""
+        self._next_day()
 
-    def _list(self) -> Iterator[TrailFile]:
+    @property
+    def _next(self) -> TrailFile | None:
+        return self._queue[0] if self._queue else None
+
+    def _list(self) -> Iterator[tuple[list[TrailFile], list[TrailFile]]]:
+        """Yields each day's files, and those of them that are new to the search, if there are any."""
         listed = self._files.named(self._listed) if self._listed else None
         last = moment_of(self._wanted.last + _SPAN_S) if listed is None else listed.newest
         first, after = moment_of(self._wanted.first), "" if listed is None else self._listed
         for day in self._files.by_day(first.date(), last.date()):
-            self._effort.work += LISTING_WORK
-            new = [file for file in day if first <= file.newest and (not after or self._files.tail(file) < after)]
-            self._files.source.expect(
-                file.name
-                for file in new
-                if self._may_match(file) or self._may_have_counted(file) or self._may_have_untraced(file)
-            )
-            yield from new
+            self._effort.work += paging.LISTING_WORK
+            if new := [file for file in day if first <= file.newest and (not after or self._files.tail(file) < after)]:
+                yield day, new
 
-    def _take_next(self, file: TrailFile) -> str:
+    def _next_day(self) -> None:
+        self._unchecked_day, new = next(self._days, ([], []))
+        self._queue.extend(new)
+
+    def _find_excerpts(self, file: TrailFile) -> None:
+        """Reads the summaries that may spare the search this file, and the next ones in the queue."""
+        if day := self._unchecked_day:
+            begun, self._unchecked_day = time.monotonic(), []
+            self._opener.excerpts = self._finder.of_day(day)
+            self._queue = deque(filter(self._may_match, self._queue))
+            self._effort.work += paging.FILE_WORK * len(self._opener.excerpts)
+            if self._queue and self._listed == self._cursor.listed:
+                # The next page reads this summary again. If that took a page's time, each would open only one file.
+                self._effort.deadline += time.monotonic() - begun
+        excerpts = self._opener.excerpts
+        if file not in excerpts and file not in self._checked:
+            for done in self._checked:
+                excerpts.pop(done, None)
+            batch = list(islice((one for one in (file, *self._queue) if one not in excerpts), FILES_PER_BATCH))
+            excerpts |= self._finder.of_files(batch)
+            self._checked = set(batch)
+            self._queue = deque(one for one in self._queue if excerpts.get(one) != b"")
+            self._effort.work += paging.FILE_WORK * sum(one in excerpts for one in batch)
+            self._files.source.expect([one.name for one in batch if one not in excerpts])
+
+    def _take_next(self) -> str:
         """Returns the file's tail. A search takes each file once, so this also notes its counted and untraced calls."""
-        if self._may_have_counted(file):
+        file = self._queue.popleft()
+        self._find_excerpts(file)
+        if self._counted.are_possible and file.account == self._files.account and self._may_match(file):
             reader = _Reader(self._opener, self._counted_filter, NEVER, self._files.account)
             for second, matches in reader.matches(file, lambda: self._wanted.first):
                 for match in matches:
                     self._counted.add(match.event, second)
-        if self._may_have_untraced(file):
+        if self._untraced.is_looking and self._may_match(file):
             reader = _Reader(self._opener, self._untraced_filter, NEVER, self._files.account)
             for _, matches in reader.matches(file, lambda: NEVER if self._untraced.is_found else self._wanted.first):
                 for match in matches:
                     self._untraced.add(match.event)
-        self._listed, self._next = self._files.tail(file), next(self._new_files, None)
-        return self._listed
+        self._listed = tail = self._files.tail(file)
+        if not self._queue:
+            self._next_day()
+            if self._queue:  # The next page needn't list the finished day again.
+                self._listed = before_day_of(file.newest)
+        return tail
 
-    def _may_match(self, file: TrailFile, wanted: QueryFilter | None = None) -> bool:
-        summary = self._summaries.get(file)
-        if summary is None:
-            return file.oldest.timestamp() <= self._wanted.last + 1
-        return summary.may_match(wanted or self._wanted)
-
-    def _may_have_counted(self, file: TrailFile) -> bool:
-        is_own = file.account == self._files.account
-        return is_own and self._counted.are_possible and self._may_match(file, self._counted_filter)
-
-    def _may_have_untraced(self, file: TrailFile) -> bool:
-        return self._untraced.is_looking and self._may_match(file, self._untraced_filter)
+    def _may_match(self, file: TrailFile) -> bool:
+        return self._opener.excerpts.get(file) != b"" and file.oldest.timestamp() <= self._wanted.last + 1
 
     def _next_bound(self) -> int:
         """Returns the latest time that a record in a file that hasn't been considered can have, or -1."""
@@ -289,7 +325,7 @@ class _Page:
             if (has_advanced or newest > bound) and self._effort.is_over():
                 break
             if (file := self._next) is not None and self._next_bound() == bound:
-                tail, has_advanced = self._take_next(file), True
+                tail, has_advanced = self._take_next(), True
             else:
                 del unfinished[tail]
                 file = self._files.named(tail)
@@ -309,88 +345,44 @@ class _Page:
         )
 
     def counts(self, interval: int) -> SearchPage:
-        records, errors = Counter[int](), Counter[int]()
+        histogram, seen = Histogram(interval), SeenEvents()
         while (file := self._next) is not None:
-            self._take_next(file)
-            for second, count, failed in self._counts_in(file, interval) if self._may_match(file) else ():
-                records[second - second % interval] += count
-                errors[second - second % interval] += failed
-            if self._effort.is_over() or len(records) >= INTERVALS_MAX:
+            self._take_next()
+            for second, match in self._first_matches(file, seen):
+                histogram.add(second, match.event.calls, is_error=bool(match.event.error_code))
+            if self._effort.is_over() or len(histogram.calls) >= paging.INTERVALS_MAX:
                 break
-        counts = tuple(
-            EventCount(start_time=float(start), events=records[start], errors=errors[start])
-            for start in sorted(records, reverse=True)
-        )
-        return self._result(LookupEventsResponse(events=(), counts=counts), self._cursor)
+        return self._result(LookupEventsResponse(events=(), counts=histogram.described()), self._cursor)
 
-    def callers(self) -> SearchPage:
-        groups, seen, room = dict[str, CallerGroup](), SeenEvents(), PAGE_BYTES_MAX
-        split = self._cursor.split
-        while start := split or (self._next and (self._take_next(self._next), "")):
-            (tail, after), split = start, None
-            for name, group in sorted(self._groups_in(self._files.named(tail), seen).items()):
-                if name <= after:
-                    continue
-                if name in groups:
-                    room -= max(0, len(group.text) - len(groups[name].text))
+    def callers(self, *, by_role: bool) -> SearchPage:
+        page, seen, split = CallerPage(paging.PAGE_BYTES_MAX), SeenEvents(), self._cursor.split
+        while start := split or (self._next and (self._take_next(), "")):
+            (tail, after), groups = start, dict[str, CallerGroup]()
+            for second, match in self._first_matches(self._files.named(tail), seen):
+                if by_role:
+                    add_to_role(groups, match.event, second, second)
                 else:
-                    room -= 2 * len(group.text)  # The response repeats parts of the record.
-                if groups and room < 0:
-                    split = tail, after
-                    break
-                if groups.setdefault(name, group) is not group:
-                    groups[name].merge(group)
-                after = name
+                    add_to_group(groups, match.event, second, match.text)
+            split = None if (last := page.add(groups, after)) is None else (tail, last)
             if split is not None or self._effort.is_over():
                 break
-        callers = tuple(group.described() for group in groups.values())
-        return self._result(LookupEventsResponse(events=(), callers=callers), replace(self._cursor, split=split))
+        return self._result(
+            LookupEventsResponse(events=(), callers=page.described()), replace(self._cursor, split=split)
+        )
 
-    def _groups_in(self, file: TrailFile | None, seen: SeenEvents) -> dict[str, CallerGroup]:
-        groups: dict[str, CallerGroup] = {}
+    def _first_matches(self, file: TrailFile | None, seen: SeenEvents) -> Iterator[tuple[int, _Match]]:
+        """Yields the file's matches that aren't duplicates, each with its second."""
         if file is not None and self._may_match(file):
             seen.turn_to(file)
             for second, matches in self._reader.matches(file, lambda: self._wanted.first):
-                for match in reversed(matches):
-                    if seen.is_first(match.event):
-                        add_to_group(groups, match.event, second, match.text)
-        return groups
-
-    def _counts_in(self, file: TrailFile, interval: int) -> Sequence[tuple[int, int, int]]:
-        """Returns times, each with a number of matching records and of errors among them."""
-        wanted, summary = self._wanted, self._summaries.get(file)
-        is_inside = summary is not None and wanted.first <= summary.oldest and file.newest.timestamp() < wanted.last + 1
-        counts_all = wanted.is_unfiltered and file.account == self._files.account
-        if summary is not None and is_inside and counts_all and interval % 60 == 0:
-            shown = (
-                (start, count - reads * wanted.hides_console_reads, errors)
-                for start, count, errors, reads in summary.minutes
-            )
-            return [minute for minute in shown if minute[1]]
-        return [
-            (
-                second,
-                sum(one.event.calls for one in matches),
-                sum(one.event.calls for one in matches if one.event.error_code),
-            )
-            for second, matches in self._reader.matches(file, lambda: wanted.first)
-            if matches
-        ]
+                yield from ((second, match) for match in reversed(matches) if seen.is_first(match.event))
 
     def _result(self, response: LookupEventsResponse, cursor: Cursor) -> SearchPage:
         split = cursor.split and self._files.named(cursor.split[0])
         until = max(self._next_bound(), *cursor.unfinished.values(), int(split.newest.timestamp()) if split else -1)
-        has_matched = cursor.has_matched or _has_matches(response)
-        cursor = replace(
-            cursor,
-            listed=self._listed,
-            counted=self._counted.total,
-            has_matched=has_matched,
-            has_untraced=self._untraced.is_found,
-        )
         searched_until = None if until < 0 else float(min(until, self._wanted.last))
         response = replace(response, searched_until=searched_until, unreadable_files=len(self._opener.unreadable))
-        return SearchPage(response, "" if until < 0 else msgspec.json.encode(cursor).decode())
+        return _result(response, replace(cursor, listed=self._listed), self._counted, self._untraced)
 
     def _newest(self, file: TrailFile, count: int) -> list[_Match]:
         """Returns the file's newest matches that haven't been returned yet, in descending order."""
@@ -411,8 +403,9 @@ class _Page:
 class _Opener:
     """Opens a page's files, and counts the work."""
 
-    def __init__(self, cache: FileCache, effort: _Effort) -> None:
+    def __init__(self, cache: FileCache, effort: Effort) -> None:
         self.cache = cache
+        self.excerpts: Excerpts = {}
         self.unreadable: set[str] = set()
         self._effort = effort
         self._latest: tuple[str, FileParts] | None = None
@@ -420,10 +413,13 @@ class _Opener:
 
     def open(self, file: TrailFile) -> SplitFile | FileParts:
         """Raises OSError and `DamagedFile`."""
+        if excerpt := self.excerpts.get(file):
+            self._effort.work += len(excerpt)
+            return split_by_second(file, excerpt)
         if self._latest is not None and self._latest[0] == file.name:
             return self.cache.get(file) or self._latest[1]
         self._latest = None
-        self._effort.work += FILE_WORK
+        self._effort.work += paging.FILE_WORK
         if (cached := self.cache.get(file)) is not None:
             self._effort.work += cached.size
             return cached
@@ -459,11 +455,7 @@ class _Reader:
             self._opener.unreadable.add(file.name)
 
     def _visible(self, file: TrailFile, matches: list[_Match]) -> list[_Match]:
-        """Keeps, from the region's trail, only the custody changes that the operator's own trail lacks."""
-        if file.account == self._account:
-            return matches
-        changes = (one for one in matches if one.event.is_custody_change)
-        return [one for one in changes if one.event.user_identity.account_id != self._account]
+        return [one for one in matches if is_shown(self._account, file, one.event)]
 
     def _seconds_in(self, split: SplitFile) -> list[int]:
         last = min(self._wanted.last, self._last)
@@ -522,6 +514,6 @@ def _fitting(matches: list[_Match]) -> list[_Match]:
     size = 0
     for count, match in enumerate(matches):
         size += len(match.text)
-        if count and size > PAGE_BYTES_MAX:
+        if count and size > paging.PAGE_BYTES_MAX:
             return matches[:count]
     return matches

@@ -1,14 +1,12 @@
-"""The helper process's entry point. It runs the node's tasks one at a time, and summarises files while it has none."""
+"""The helper process's entry point. It runs the node's tasks one at a time."""
 
 import errno
 import gc
 import os
 import time
 import zlib
-from collections import deque
-from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from datetime import UTC, date, datetime
+from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +16,7 @@ from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.errors import (
     InvalidLookupAttributesException,
+    InvalidNextTokenException,
     KMSInternalException,
     OperationNotPermittedException,
 )
@@ -35,38 +34,33 @@ from keycluster.node.audit.lookup_messages import (
     Task,
     Verify,
 )
-from keycluster.node.audit_tools.lookup import file_cache, link_index, summaries
+from keycluster.node.audit_tools.lookup import file_cache, link_index
 from keycluster.node.audit_tools.lookup.account_files import AccountFiles, OperatorFiles
 from keycluster.node.audit_tools.lookup.file_cache import FileCache
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import Caches, search_page
-from keycluster.node.audit_tools.lookup.summaries import Summaries
-from keycluster.node.audit_tools.reading.events import decode_events
-from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
+from keycluster.node.audit_tools.lookup.total_pages import TrailChanged
+from keycluster.node.audit_tools.reading.files import TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.scratch import ScratchFailed, open_scratch
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
 from keycluster.node.system.helper_process import has_message, receive_message, send_message, yield_to_node
 
-TWO_FILES_BYTES: Final = 320 << 20
-"""The memory that it takes to search one large file while another is being summarised."""
+SEARCH_BYTES: Final = 320 << 20
+"""The memory that it takes to search one large file. Only memory beyond this is used to cache files."""
 BASE_BYTES: Final = 80 << 20
 """Only memory beyond this is used to search files whole, which is faster than in parts."""
 BUFFER_PART: Final = 16
-"""Summaries, links, and files that are prefetched from a bucket, each get this part of the process's memory."""
-QUIET_S: Final = 0.2
-"""Summarising begins this long after a search, so that it doesn't delay the request for the next page."""
+"""Links and the files that are prefetched from a bucket each get this part of the process's memory."""
 CACHED_S: Final = 120.0
 """The idle time after which the process frees its cached files."""
-SUMMARISED_RECORDS_MAX: Final = 2_000_000
-SUMMARISED_FILES_MAX: Final = 30_000
-"""Only an account's newest files are summarised, up to either limit."""
 PROGRESS_EVERY_S: Final = 0.25
 
 DENIED_TEXT: Final = (
     "This node may not read the audit store. The region's operators must allow it: for a bucket, with s3:ListBucket "
     "and s3:GetObject."
 )
+CHANGED_TEXT: Final = "A summary of the audit trail changed during this search. Search again."
 UNREADABLE_TEXT: Final = "This node can't read the audit store at the moment."
 TOO_LARGE_TEXT: Final = "The audit trail is too large for a node to read. Ask an operator to read its files."
 TOO_MANY_FILES_TEXT: Final = (
@@ -108,15 +102,12 @@ class Worker:
         self._memory_bytes = memory_bytes
         self._resources = resources
         self._source: Source | None = None
-        self._summaries = Summaries(min(memory_bytes // BUFFER_PART, summaries.CACHE_BYTES_MAX))
         self.cache = FileCache(
-            min(max(0, memory_bytes - TWO_FILES_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX),
-            file_bytes_max=(min(memory_bytes, TWO_FILES_BYTES) - BASE_BYTES) * 2 // 3,
+            min(max(0, memory_bytes - SEARCH_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX),
+            file_bytes_max=(min(memory_bytes, SEARCH_BYTES) - BASE_BYTES) * 2 // 3,
         )
         links = LinkIndexes(min(memory_bytes // BUFFER_PART // 2, link_index.ACCOUNT_BYTES_MAX))
-        self._caches = Caches(self._summaries, self.cache, links)
-        self._summarising = deque[tuple[str, Iterator[bool | None]]]()
-        """The accounts whose files are being summarised. They take turns file by file, so only one is in memory."""
+        self._caches = Caches(self.cache, links)
 
     def run(self, task: Task) -> Reply:
         """Returns the task's last reply."""
@@ -149,41 +140,12 @@ class Worker:
         return self._source
 
     def _search(self, task: Task, search: Search) -> Reply:
-        if self._memory_bytes < TWO_FILES_BYTES:
-            self._summarising.clear()  # Frees the file that is being summarised. Finished summaries are kept.
         kind = OperatorFiles if search.adds_custody and search.account != REGION_ACCOUNT else AccountFiles
         files = kind(self._open(task.store), task.region, search.account)
-        page = search_page(files, self._caches, search, seconds=task.seconds)
-        if all(account != search.account for account, _ in self._summarising):
-            self._summarising.append((search.account, self._summarise(files)))
-        return page
-
-    def _summarise(self, files: AccountFiles) -> Iterator[bool | None]:
-        """Summarises an account's newest files in short steps. Yields True between files. Searches report errors."""
-        records = count = 0
-        with suppress(OSError, SourceFailed):
-            for day in files.by_day(date(1970, 1, 1), date.max):
-                for file in day:
-                    if self._summaries.get(file) is None:
-                        with suppress(DamagedFile, FileNotFoundError, MemoryError):
-                            events = (event for part in file.parts() for event in decode_events(part))
-                            yield from self._summaries.add(file, events)
-                    summary = self._summaries.get(file)
-                    records, count = records + (0 if summary is None else summary.records), count + 1
-                    if records >= SUMMARISED_RECORDS_MAX or count >= SUMMARISED_FILES_MAX:
-                        return
-                    yield True
-
-    def summarise_next(self) -> bool:
-        """Does one step of summarising. Returns False if there is nothing to do."""
-        if not self._summarising:
-            return False
         try:
-            if next(self._summarising[0][1]):
-                self._summarising.rotate(-1)
-        except StopIteration:
-            self._summarising.popleft()
-        return True
+            return search_page(files, self._caches, search, seconds=task.seconds)
+        except TrailChanged:
+            return Failed(InvalidNextTokenException.code, CHANGED_TEXT)
 
     # The reports import their modules on demand, so that a search process starts sooner.
 
@@ -242,9 +204,6 @@ def main() -> None:
         worker = Worker(resources, task.memory_bytes)
         while True:
             _send(worker.run(task))
-            if not has_message(QUIET_S):
-                while worker.summarise_next() and not has_message(0):
-                    pass
             if not has_message(CACHED_S):
                 worker.cache.clear()
             task = _receive()

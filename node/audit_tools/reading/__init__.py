@@ -7,6 +7,7 @@
 - `catalogue`, `filters`: event names, and parsers for search filters
 - `iam_resources`, `attributes`: the IAM resources that a record names, and CloudTrail's lookup attributes
 - `query`: the filters of every search, and a search in time order
+- `summary_filter`, `excerpts`, `totals`: use summaries to skip files, and to add up calls
 - `links`: extends a search to an access key's sessions, an alias's keys and a user's other names
 - `requests`, `callers`: the request and the results of a search, in the API's types
 - `restores`: the writes that a restore undid

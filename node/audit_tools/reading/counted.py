@@ -31,6 +31,11 @@ class CountedCalls:
         self._target = QueryFilter(Query(key=query.key, keys=query.keys, resource=query.resource))
         self._caller = caller_named(query.caller) if query.caller else CallerFilter()
 
+    @property
+    def queries(self) -> tuple[Query, ...]:
+        """`query`, if its records matter."""
+        return (self.query,) if self.are_possible else ()
+
     def add(self, event: Event, second: int) -> None:
         is_returned = second <= self._wanted.last and self._wanted.matches_at_any_time(event)
         if not is_returned and self._could_match(event):

@@ -17,16 +17,17 @@ from typing import Final, NamedTuple
 from keycluster.cluster.schema.audit.iam_fields import ACCESS_KEY, GROUP, USER
 from keycluster.cluster.wire.arn import Arn, account_of
 from keycluster.node.audit_tools.reading.events import KEY, Event, Identity
-from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_parts
+from keycluster.node.audit_tools.reading.files import TrailFile
 from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named, operations_named, short_name
 from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 
-LINKING: Final = Query(
-    operation="sts:AssumeRole sts:GetSessionToken CreateAlias UpdateAlias DeleteAlias iam:UpdateUser iam:UpdateGroup "
-    "CreateAccessKey CreateScopedAccessKey iam:CreateUser",
+_NAMING: Final = Query(
+    operation="CreateAlias UpdateAlias DeleteAlias iam:UpdateUser iam:UpdateGroup CreateAccessKey "
+    "CreateScopedAccessKey iam:CreateUser",
     succeeded=True,
 )
+_LINKING: Final = replace(_NAMING, operation=f"sts:AssumeRole sts:GetSessionToken {_NAMING.operation}")
 LINK_BYTES: Final = 300
 """The memory that one link takes."""
 STARTER_LINKS: Final = 2
@@ -132,22 +133,21 @@ def follows_sessions(query: Query) -> bool:
 class Links:
     """The links in the files that were added. Beyond `bytes_max`, those of the oldest days are dropped."""
 
-    def __init__(self, bytes_max: float = math.inf) -> None:
+    def __init__(self, bytes_max: float = math.inf, *, with_sessions: bool = True) -> None:
+        """Sessions far outnumber all other links, so only a search that follows them should collect them."""
+        self.query = _LINKING if with_sessions else _NAMING
+        """Selects the records that have links."""
         self.size = 0
         self.since = date.min
         """The first day whose links are kept."""
         self._bytes_max = bytes_max
         self._days: dict[date, _Day] = {}
 
-    def read(self, files: Sequence[TrailFile], reporter: Reporter) -> None:
-        for _ in read_parts(files, self.add, reporter):
-            pass
-
     def add(self, file: TrailFile, content: bytes) -> None:
         """Adds the links in a file's JSON, or in one of its parts. Raises `DamagedFile`."""
         if file.newest.date() < self.since:
             return
-        for record in matching_records(LINKING, file, content):
+        for record in matching_records(self.query, file, content):
             day = self._days.setdefault(file.newest.date(), _Day())
             starters = len(day.role_sessions)
             _add_links(day, record.event)

@@ -16,7 +16,7 @@ from msgspec import Raw
 
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS
 from keycluster.cluster.wire.arn import Arn
-from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_NAME, RESOURCE_TYPE, flag, last_part
+from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_NAME, RESOURCE_TYPE, last_part
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import (
     Event,
@@ -39,12 +39,8 @@ from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_r
 
 CHOICES_MAX: Final = 11
 """With more operations or sessions than this, decoding a file is faster than a substring search for each."""
-TERMS_MAX: Final = 500
-"""With more sessions than this, reading a small file is faster than looking for each in its summary."""
 NEVER: Final = 253_402_214_400
 """A time after all records, in Unix seconds, to which a day can still be added."""
-_ANY_ERROR: Final = "error"
-_UNTRACED: Final = "untraced session"
 FOLD_BYTES_MAX: Final = 1 << 19
 """Longer JSON is lower-cased piece by piece, so that a file isn't in memory twice."""
 
@@ -104,11 +100,11 @@ class QueryFilter:
 
     def __init__(self, question: Query) -> None:
         self._question = question
-        self._operations = _parsed(_all_operations_named, question.operation)
+        self.operations = _parsed(_all_operations_named, question.operation)
         if question.writes:
-            self._operations = WRITES if self._operations is None else self._operations & WRITES
+            self.operations = WRITES if self.operations is None else self.operations & WRITES
         if question.custody:
-            self._operations = CUSTODY_EVENTS if self._operations is None else self._operations & CUSTODY_EVENTS
+            self.operations = CUSTODY_EVENTS if self.operations is None else self.operations & CUSTODY_EVENTS
         self._errors = _parsed(error_codes_named, question.error)
         self._caller = _caller_filter(question.caller) if question.caller else None
         self._resource = resource_named(question.resource) if question.resource else None
@@ -127,11 +123,6 @@ class QueryFilter:
         ]
         """Like `words`, but matched against the lower-cased JSON."""
         self.has_words = bool(self.words or self.folded_words or question.untraced)
-        self.terms = [tuple(map(str.lower, choices)) for choices in self._terms() if len(choices) <= TERMS_MAX]
-        """A file with a matching record has one string of each tuple among its `terms_of`."""
-        self.hides_console_reads = question.hides_console_reads
-        self.is_unfiltered = question == Query(question.period, hides_console_reads=question.hides_console_reads)
-        """Whether only the period and `hides_console_reads` exclude records."""
 
     @staticmethod
     @lru_cache(maxsize=8)
@@ -139,8 +130,8 @@ class QueryFilter:
         return QueryFilter(question)
 
     def _exact_words(self) -> Iterator[tuple[bytes, ...]]:
-        if self._operations is not None and len(self._operations) <= CHOICES_MAX:
-            yield tuple(msgspec.json.encode(title_of(name)) for name in self._operations)
+        if self.operations is not None and len(self.operations) <= CHOICES_MAX:
+            yield tuple(msgspec.json.encode(title_of(name)) for name in self.operations)
         if self._errors is not None:
             yield tuple(map(msgspec.json.encode, self._errors))
         if self._question.refused:
@@ -164,24 +155,6 @@ class QueryFilter:
             if name == RESOURCE_NAME:
                 yield (last_part(short_name(value)),)
 
-    def _terms(self) -> Iterator[tuple[str, ...]]:
-        question, caller = self._question, self._caller
-        if self._key:
-            yield tuple(last_part(short_name(name)) for name in (self._key, *question.keys))
-        if caller is not None:
-            names = (*caller.principals, caller.identifier, *question.sessions, *question.caller_ids)
-            yield tuple(filter(None, names)) or (caller.account,)
-        if self._operations is not None:
-            yield tuple(map(title_of, self._operations))
-        if self._errors is not None:
-            yield tuple(self._errors)
-        if question.refused:
-            yield (_ANY_ERROR,)
-        if question.untraced:
-            yield (_UNTRACED,)
-        yield from self._resource_names()
-        yield from ((value,) for name, value in question.attributes if name != RESOURCE_NAME)
-
     def may_match(self, text: bytes) -> bool:
         """Whether a file or record with this raw JSON can match."""
         if not _contains(text, self.words) or (self._question.untraced and not _may_be_untraced(text)):
@@ -196,7 +169,7 @@ class QueryFilter:
     def matches_at_any_time(self, event: Event) -> bool:
         question = self._question
         return (
-            (self._operations is None or event.operation in self._operations)
+            (self.operations is None or event.operation in self.operations)
             and (not question.custody or event.is_custody_change)
             and (self._errors is None or event.error_code in self._errors)
             and (not question.refused or event.error_code != "")
@@ -232,25 +205,6 @@ class QueryFilter:
         _, _, region, account, _ = Arn.of(self._key)
         is_same_account = (event.aws_region, event.recipient_account_id) == (region, account)
         return self._key in names or (is_same_account and short in names)
-
-
-def terms_of(events: list[Event]) -> set[str]:
-    """Returns the lower-cased values of these records that `QueryFilter.terms` can name."""
-    resources = {resource for event in events for resource in event.resources or ()}
-    names = {name for event in events for name in event.key_names()} | {resource.arn for resource in resources}
-    terms = {last_part(short_name(name)) for name in names} | {resource.type for resource in resources}
-    for named in {named for event in events for named in iam_resources(event)}:
-        terms.update((named.type, last_part(named.name), named.unique_id))
-    terms.update(event.event_id for event in events)
-    for name, source, code, read_only in {
-        (event.event_name, event.event_source, event.error_code, event.read_only) for event in events
-    }:
-        terms.update((name, source, code, _ANY_ERROR if code else "", flag(read_only)))
-    for who in {who for event in events for who in (event.user_identity, *event.chain.session_origin)}:
-        terms.update((*who.names, who.username, who.access_key_id, who.unique_id, who.account_id))
-    if any(event.is_untraced for event in events):
-        terms.add(_UNTRACED)
-    return {term.lower() for term in terms}
 
 
 def _may_be_untraced(text: bytes) -> bool:
@@ -311,6 +265,10 @@ class MatchedRecord(NamedTuple):
     """The record's JSON, exactly as in its file."""
 
 
+_Matcher = Callable[[TrailFile, bytes], list[MatchedRecord]]
+_Read = Callable[[Sequence[TrailFile], _Matcher, Reporter], Iterator[tuple[TrailFile, list[MatchedRecord]]]]
+
+
 def search(
     files: Sequence[TrailFile],
     question: Query,
@@ -318,12 +276,13 @@ def search(
     newest_first: bool,
     reporter: Reporter,
     on_content: Callable[[TrailFile, bytes], object] = lambda _file, _content: None,
+    read: _Read = read_parts,
 ) -> Iterator[MatchedRecord]:
     """Yields the matching records in time order. `files` must be sorted as `list_files` sorts them.
 
     With `newest_first`, a record is yielded as soon as no remaining file can have a newer one. Otherwise a day's
     records are buffered, because a file's name doesn't give the time of its oldest record. `on_content` gets the
-    JSON of each file or part that is read.
+    JSON of each file or part that is read. Summaries are used only if `read` is `ExcerptFinder.read_parts`.
     """
 
     def matching_in(file: TrailFile, content: bytes) -> list[MatchedRecord]:
@@ -334,7 +293,7 @@ def search(
     waiting: dict[int, list[MatchedRecord]] = {}
     """Buffered records, by minute since the epoch."""
     ordered = files[::-1] if newest_first else files
-    for file, matching in read_parts(ordered, matching_in, reporter):
+    for file, matching in read(ordered, matching_in, reporter):
         bound = _minute(file.newest if newest_first else file.oldest)
         settled = [minute for minute in waiting if (minute > bound if newest_first else minute < bound)]
         yield from _take(waiting, settled, newest_first=newest_first)

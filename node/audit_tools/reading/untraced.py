@@ -30,6 +30,11 @@ class UntracedCalls:
     def is_looking(self) -> bool:
         return self._applies and not self.is_found
 
+    @property
+    def queries(self) -> tuple[Query, ...]:
+        """`query`, while its records matter."""
+        return (self.query,) if self.is_looking else ()
+
     def add(self, event: Event) -> None:
         self.is_found |= not self._wanted.matches_at_any_time(event)
 

@@ -50,7 +50,7 @@ def seconds_until(condition) -> float:
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("layout", SPANS)
 def test_first_pages_arrive_within_a_second_and_encrypt_keeps_its_latency(tmp_path, layout):
-    """The first loads are cold: the node has no helper process, no summaries and no report."""
+    """The first loads are cold: the node has no helper process and no report."""
     with (
         dev_region(tmp_path / "region") as region,
         console_site(region) as site,
@@ -68,8 +68,6 @@ def test_first_pages_arrive_within_a_second_and_encrypt_keeps_its_latency(tmp_pa
             slowest = max(slowest, *(load(browser, name)[0] for name in PAGES))
         seconds_until(lambda: "continues" not in load(browser, "Usage")[1])
         counted_s = time.perf_counter() - begun
-        seconds_until(lambda: "continues" not in load(browser, "Audit, no match")[1])
-        summarised_s = time.perf_counter() - begun
         seconds_until(
             lambda: not load(browser, "Audit, one user in twenty")[1].startswith("0 rows")
         )  # Finds its links.
@@ -77,8 +75,7 @@ def test_first_pages_arrive_within_a_second_and_encrypt_keeps_its_latency(tmp_pa
     print(f"\n{RECORDS:,} records in {layout}")
     for name in PAGES:
         print(f"{name:32}", *(f"{seconds:5.2f} s, {rows:20}" for seconds, rows in (cold[name], warm[name])), sep=" | ")
-    print(f"slowest load during the probe {slowest:.2f} s; usage counted within {counted_s:.0f} s,", end=" ")
-    print(f"files summarised within {summarised_s:.0f} s")
+    print(f"slowest load during the probe {slowest:.2f} s; usage counted within {counted_s:.0f} s")
     print(f"Encrypt's p99: idle {idle * 1e3:.2f} ms, during the loads {probing.result() * 1e3:.2f} ms")
     assert max(seconds for seconds, _ in (*cold.values(), *warm.values())) < 1
     assert probing.result() < 2 * idle

@@ -16,7 +16,7 @@ from keycluster.cluster.schema.operation import Plane, Service, iam_operation
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit_tools.reading.events import Parameters, decode_event
-from keycluster.node.audit_tools.reading.query import Query, QueryFilter, terms_of
+from keycluster.node.audit_tools.reading.query import Query, QueryFilter
 from keycluster.node.audit_tools.reading.requests import describe
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
 from tests.support.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
@@ -176,7 +176,6 @@ def check_iam_resources(name: str, prepared: Prepared, call: Call) -> None:
                 wanted = QueryFilter(Query(attributes=(("ResourceName", value),)))
                 assert wanted.matches_at_any_time(event), value
                 assert wanted.may_match(json.dumps(record).encode()), value
-                assert all(terms_of([event]).intersection(choices) for choices in wanted.terms), value
 
 
 def test_an_iam_operation_cannot_be_declared_without_its_resources() -> None:

@@ -76,8 +76,8 @@ def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail
         raise InvalidLookupAttributesException("GroupByCaller and IntervalSeconds can't be combined.")
     if request.group_by_role and not request.group_by_caller:
         raise InvalidLookupAttributesException("GroupByRole needs GroupByCaller.")
-    if call.node.region_record.version < features.SEARCHES_BY_ROLE.since:
-        request = replace(request, group_by_role=None)  # An older node may get the next page's token.
+    if _has_older_nodes(call):
+        request = replace(request, group_by_role=None)
     page, aliases = _page(call, request, needs_all_files=False), cache(partial(_alias_of, call))
 
     def labelled(event: trail.TrailEvent) -> trail.TrailEvent:
@@ -87,6 +87,11 @@ def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail
 
     callers = tuple(replace(group, latest=labelled(group.latest)) for group in page.callers)
     return replace(page, events=tuple(map(labelled, page.events)), callers=callers, search_version=trail.SEARCH_VERSION)
+
+
+def _has_older_nodes(call: Invocation) -> bool:
+    """Whether the next page's token may reach a node that knows neither summaries nor `group_by_role`."""
+    return call.node.region_record.version < features.SEARCHES_BY_ROLE.since
 
 
 def _is_operator(call: Invocation) -> bool:
@@ -186,6 +191,7 @@ def _page(call: Invocation, request: trail.LookupEventsRequest, *, needs_all_fil
     request = replace(request, next_token=None, max_results=request.max_results or RESULTS_DEFAULT)
     search = Search(call.caller.account, request, cursor, node, needs_all_files, call.node.now() / SECOND)
     search = replace(search, completeness=completeness(call.node.view, call.node.region_record, call.node.now()))
+    search = replace(search, has_older_nodes=_has_older_nodes(call))
     page = read_trail(call, _for_caller(call, search), SearchPage)
     if not page.cursor:
         return page.response

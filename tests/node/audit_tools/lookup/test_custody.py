@@ -10,12 +10,12 @@ from keycluster.cli.main import main
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.node.audit.lookup_messages import Search
-from keycluster.node.audit_tools.lookup import pages
+from keycluster.node.audit_tools.lookup import pages, paging
 from keycluster.node.audit_tools.lookup.account_files import OperatorFiles
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.support.node.audit_tools.lookup.searches import summarised
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
+from tests.support.node.audit_tools.summaries import summarise
 
 UPGRADE = moment("2026-12-17T00:00").timestamp()
 
@@ -40,12 +40,13 @@ def trail(tmp_path):
     )
     for segment, one in enumerate(records):
         deliver(tmp_path, [one], segment=segment)
+    summarise(tmp_path)
     return tmp_path
 
 
 def all_pages(trail, since=0.0, **fields):
     source, cursor = DirectorySource(trail), ""
-    files, caches = OperatorFiles(source, "us-east-1", ACCOUNT), pages.Caches(summarised(source))
+    files, caches = OperatorFiles(source, "us-east-1", ACCOUNT), pages.Caches()
     for _ in range(50):
         search = Search(ACCOUNT, LookupEventsRequest(**fields), cursor, custody_since=since)
         page = pages.search_page(files, caches, search, seconds=0)
@@ -55,13 +56,15 @@ def all_pages(trail, since=0.0, **fields):
     raise AssertionError("the search doesn't end")
 
 
-@pytest.mark.parametrize("work", [0, pages.WORK_MIN])
+@pytest.mark.parametrize("work", [0, paging.WORK_MIN])
 def test_an_operators_pages_merge_its_trail_with_the_custody_changes(trail, monkeypatch, work):
-    monkeypatch.setattr(pages, "WORK_MIN", work)
+    monkeypatch.setattr(paging, "WORK_MIN", work)
     names = [one.event_name for page in all_pages(trail) for one in page.events]
     assert names == ["Decrypt", "AdmitNode", "IssueJoinToken", "SetRecoveryKey"]
     assert sum(one.events for page in all_pages(trail, interval_seconds=60) for one in page.counts) == 4
-    assert sum(one.events for page in all_pages(trail, group_by_caller=True) for one in page.callers) == 4
+    for by_role in (None, True):
+        found = all_pages(trail, group_by_caller=True, group_by_role=by_role)
+        assert sum(one.events for page in found for one in page.callers) == 4
 
 
 @pytest.mark.parametrize(

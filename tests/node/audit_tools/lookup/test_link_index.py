@@ -2,12 +2,12 @@
 
 import pytest
 
-from keycluster.node.audit_tools.lookup import pages
+from keycluster.node.audit_tools.lookup import link_index, pages, paging
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
-from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.links import LINK_BYTES
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from tests.support.node.audit_tools.lookup.searches import all_pages, summarised
+from tests.support.node.audit_tools.lookup.searches import all_pages, both_ways
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn, moment
 from tests.support.node.audit_tools.reading.plain_records import event, on_key, root, write_files
 
@@ -56,8 +56,8 @@ def trail(tmp_path):
     return tmp_path
 
 
-def search(directory, summaries=None, **fields):
-    found = list(all_pages(DirectorySource(directory), summaries or Summaries(), max_results=2, **fields))
+def search(directory, **fields):
+    found = list(all_pages(DirectorySource(directory), max_results=2, **fields))
     days = [int((one.event_time - moment("2025-11-30").timestamp()) // 86_400) for page in found for one in page.events]
     return days[::-1], " ".join(found[-1].notes), " ".join(found[-1].omissions)
 
@@ -83,9 +83,9 @@ def search(directory, summaries=None, **fields):
     ],
 )
 def test_filters_are_extended(trail, monkeypatch, *, fields, days, note, omission, is_hurried):
-    monkeypatch.setattr(pages, "WORK_MIN", 0 if is_hurried else 1 << 40)
-    for summaries in (None, summarised(DirectorySource(trail))):
-        found, notes, omissions = search(trail, summaries, **fields)
+    monkeypatch.setattr(paging, "WORK_MIN", 0 if is_hurried else 1 << 40)
+    for way in both_ways(trail):
+        found, notes, omissions = search(trail, **way, **fields)
         assert (found, bool(notes), bool(omissions)) == (days, bool(note), bool(omission))
         assert note in notes
         assert omission in omissions
@@ -105,13 +105,28 @@ def test_a_later_search_reads_no_file_for_its_links_again(trail, monkeypatch):
     assert search(trail, links=links, principal=LEAKED, start_time=start_time) == first
 
 
+def test_an_old_day_with_a_summary_is_not_listed(trail, monkeypatch):
+    monkeypatch.setattr(link_index, "LISTED_DAYS", 2)
+    listed, names_in = [], AccountFiles.names_in
+    monkeypatch.setattr(AccountFiles, "names_in", lambda files, day: listed.append(day) or names_in(files, day))
+    for way, count in zip(both_ways(trail), (10, 2), strict=True):
+        listed.clear()
+        notes = search(trail, key="alias/cards", start_time=moment("2026-01-01").timestamp(), **way)[1]
+        assert ("has pointed to 2 keys" in notes, len(listed)) == (True, count)
+
+
+def test_sessions_do_not_crowd_out_aliases(trail):
+    write_files(trail, *(event("2025-12-20", "sts:AssumeRole", **starts(f"ASIA{n:016}")) for n in range(9)))
+    assert search(trail, links=LinkIndexes(5 * LINK_BYTES), key="alias/cards")[::2] == ([3, 4, 5, 6], "")
+
+
 def test_links_beyond_the_memory_limit_are_reported(trail):
     days, _, omissions = search(trail, links=LinkIndexes(4 * LINK_BYTES), principal=LEAKED)
     assert (days, "before 2025-12-03 aren't followed" in omissions) == ([1], True)
 
 
 def test_links_that_take_too_long_are_reported(trail, monkeypatch):
-    monkeypatch.setattr(pages, "WORK_MIN", 0)
+    monkeypatch.setattr(paging, "WORK_MIN", 0)
     monkeypatch.setattr(pages, "LINK_PAGES_MAX", 2)
     assert search(trail, principal=LEAKED)[2] == pages.LINKS_UNFINISHED_TEXT
 

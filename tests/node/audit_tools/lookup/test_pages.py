@@ -9,14 +9,12 @@ import pytest
 from keycluster.client.trail_search import by_caller
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT, LookupAttribute
 from keycluster.node.audit.record import RecordedCaller, RequestOrigin
-from keycluster.node.audit_tools.lookup import file_cache, pages
-from keycluster.node.audit_tools.lookup.summaries import Summaries
-from keycluster.node.audit_tools.reading.events import decode_events
+from keycluster.node.audit_tools.lookup import file_cache, pages, paging
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import arn, deliver
-from tests.support.node.audit_tools.lookup.searches import all_pages, summarised
+from tests.support.node.audit_tools.lookup.searches import all_pages, both_ways
 from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, moment, record
 
 NOON = moment("2026-12-19T12:00").timestamp()
@@ -79,22 +77,22 @@ def trail(tmp_path_factory):
 def test_pages_have_each_match_once_and_in_order(trail, monkeypatch, name, is_hurried):
     source, records = trail
     fields, matches = FILTERS[name]
-    monkeypatch.setattr(pages, "WORK_MIN", 0 if is_hurried else 1 << 40)
+    monkeypatch.setattr(paging, "WORK_MIN", 0 if is_hurried else 1 << 40)
     expected = sorted(
         (one for one in records if matches(one)), key=lambda one: (one.time, one.request_id[0], one.number)
     )
     assert expected
-    for summaries in (Summaries(), summarised(source)):
-        found = [event for page in all_pages(source, summaries, max_results=7, **fields) for event in page.events]
+    for way in both_ways(source.root):
+        found = [event for page in all_pages(source, **way, max_results=7, **fields) for event in page.events]
         ids = [event.cloud_trail_event.partition('"requestID":"')[2].partition('"')[0] for event in found]
         assert ids == [one.request_id for one in reversed(expected)]
 
 
 def test_counts_from_summaries_equal_those_from_files(trail):
     source, records = trail
-    cold, warm = (list(all_pages(source, one, interval_seconds=3_600)) for one in (Summaries(), summarised(source)))
+    cold, warm = (list(all_pages(source, interval_seconds=3_600, **way)) for way in both_ways(source.root))
     assert cold == warm
-    assert sum(count.events for page in cold for count in page.counts) == len(records) + 6
+    assert sum(count.events for page in cold for count in page.counts) == len(records)
 
 
 @pytest.mark.parametrize("page_bytes", [1, 5_000, 1 << 20])
@@ -103,8 +101,8 @@ def test_groups_count_each_callers_events_however_small_a_page_is(tmp_path, monk
     records = [record(number, f"2026-12-20T04:{number:02}", caller=users[number**2 % 7]) for number in range(1, 41)]
     for first in (0, 20):
         deliver(tmp_path, records[first : first + 20], segment=first)
-    monkeypatch.setattr(pages, "PAGE_BYTES_MAX", page_bytes)
-    found = list(all_pages(DirectorySource(tmp_path), Summaries(), group_by_caller=True))
+    monkeypatch.setattr(paging, "PAGE_BYTES_MAX", page_bytes)
+    found = list(all_pages(DirectorySource(tmp_path), group_by_caller=True))
     totals = by_caller(group for page in found for group in page.callers)
     assert {one.principal: one.events for one in totals} == Counter(one.caller.principal for one in records)
     assert max(one.last_time for one in totals) - min(one.first_time for one in totals) == 39 * 60
@@ -123,33 +121,26 @@ def test_only_the_consoles_successful_reads_of_metadata_are_hidden(tmp_path):
         tmp_path, [record(n, "2026-12-20T04:00", name, version=2, **rest) for n, (name, rest) in enumerate(calls, 1)]
     )
     source = DirectorySource(tmp_path)
-    for summaries in (Summaries(), summarised(source)):
-        (listed,) = all_pages(source, summaries, max_results=9, hide_console_reads=True)
-        (counted,) = all_pages(source, summaries, interval_seconds=60, hide_console_reads=True)
+    for way in both_ways(source.root):
+        (listed,) = all_pages(source, **way, max_results=9, hide_console_reads=True)
+        (counted,) = all_pages(source, **way, interval_seconds=60, hide_console_reads=True)
         assert len(listed.events) == counted.counts[0].events == 5
 
 
 def test_a_search_beyond_the_oldest_file_says_where_the_trail_starts(trail):
     for start_time, expected in ((None, moment("2026-12-18").timestamp()), (NOON, None)):
-        assert list(all_pages(trail[0], Summaries(), max_results=50, start_time=start_time))[-1].trail_start == expected
+        assert list(all_pages(trail[0], max_results=50, start_time=start_time))[-1].trail_start == expected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["none", "several", "until", "from"])
-@pytest.mark.parametrize("paging", [{"max_results": 2}, {"interval_seconds": 3_600}])
-def test_a_search_in_parts_equals_one_in_whole_files(trail, monkeypatch, name, paging):
-    whole = list(all_pages(trail[0], Summaries(), **paging, **FILTERS[name][0]))
+@pytest.mark.parametrize("kind", [{"max_results": 2}, {"interval_seconds": 3_600}])
+def test_a_search_in_parts_equals_one_in_whole_files(trail, monkeypatch, name, kind):
+    whole = list(all_pages(trail[0], **kind, **FILTERS[name][0]))
     for limit in ("parts.WHOLE_BYTES_MAX", "parts.PART_BYTES", "files.BLOCK_BYTES_MAX"):
         monkeypatch.setattr(f"keycluster.node.audit_tools.reading.{limit}", 500)
     monkeypatch.setattr(pages, "PARTS_KEPT", 2)
-    assert list(all_pages(trail[0], Summaries(), **paging, **FILTERS[name][0])) == whole
-
-
-def test_summaries_spare_reading_files_without_a_match(trail, monkeypatch):
-    source, _ = trail
-    summaries = summarised(source)
-    monkeypatch.setattr(DirectorySource, "read", lambda *_: pytest.fail("a file was read"))
-    assert [page.events for page in all_pages(source, summaries, max_results=5, key=arn(9))] == [()]
+    assert list(all_pages(trail[0], **kind, **FILTERS[name][0])) == whole
 
 
 def test_the_file_cache_keeps_the_files_that_were_used_last(trail, monkeypatch):
@@ -162,35 +153,26 @@ def test_the_file_cache_keeps_the_files_that_were_used_last(trail, monkeypatch):
     assert [cache.get(file) is not None for file in (first, second, third)] == [True, False, True]
 
 
-def test_the_summary_cache_is_bounded(trail):
-    summaries, files = Summaries(bytes_max=3_000), list_files([trail[0]])
-    for file in files:
-        list(summaries.add(file, decode_events(file.read())))
-    assert 0 < sum(summary.size for summary in map(summaries.get, files) if summary) <= 3_000
-
-
 @pytest.mark.parametrize("content", [b"junk", gzip.compress(b'{"Records":[1]}')], ids=["no gzip", "no record"])
 def test_a_damaged_file_is_counted_and_skipped(tmp_path, content):
     for segment in (1, 2):
         deliver(tmp_path, [record(segment, "2026-12-19T12:00")], segment=segment)
-    next(tmp_path.rglob("*.gz")).write_bytes(content)
-    (page,) = all_pages(DirectorySource(tmp_path), Summaries(), max_results=5)
+    next(tmp_path.rglob("*.json.gz")).write_bytes(content)
+    (page,) = all_pages(DirectorySource(tmp_path), max_results=5)
     assert (len(page.events), page.unreadable_files) == (1, 1)
 
 
 @pytest.mark.parametrize("field", ["key", "principal", "resource", "operation", "result"])
 def test_a_filter_that_can_never_match_is_an_error(trail, field):
     with pytest.raises(NeverMatches):
-        next(all_pages(trail[0], Summaries(), **{field: "no such/thing"}))
+        next(all_pages(trail[0], **{field: "no such/thing"}))
 
 
 def test_a_busy_second_is_decoded_in_batches_with_the_same_result(tmp_path, monkeypatch):
     deliver(tmp_path, [record(number, "2026-12-20T04:00") for number in range(1, 12)])
 
     def found():
-        return [
-            event for page in all_pages(DirectorySource(tmp_path), Summaries(), max_results=3) for event in page.events
-        ]
+        return [event for page in all_pages(DirectorySource(tmp_path), max_results=3) for event in page.events]
 
     whole = found()
     monkeypatch.setattr("keycluster.node.audit_tools.lookup.pages.RECORDS_PER_STEP", 2)

@@ -7,15 +7,13 @@ from keycluster.node.audit.lookup_messages import Search
 from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import Caches, search_page
-from keycluster.node.audit_tools.lookup.summaries import Summaries
-from keycluster.node.audit_tools.reading.events import decode_events
-from keycluster.node.audit_tools.reading.files import list_files
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT
+from tests.support.node.audit_tools.summaries import summarise
 
 
-def all_pages(source, summaries, links=None, alias_key="", **fields):
+def all_pages(source, links=None, alias_key="", **fields):
     files, cursor = AccountFiles(source, "us-east-1", ACCOUNT), ""
-    caches = Caches(summaries, links=links or LinkIndexes())
+    caches = Caches(links=links or LinkIndexes())
     for _ in range(1_000):
         search = Search(ACCOUNT, LookupEventsRequest(**fields), cursor, now=time.time(), alias_key=alias_key)
         page = search_page(files, caches, search, seconds=0)
@@ -25,8 +23,7 @@ def all_pages(source, summaries, links=None, alias_key="", **fields):
     raise AssertionError("the search doesn't end")
 
 
-def summarised(source):
-    summaries = Summaries()
-    for file in list_files([source]):
-        list(summaries.add(file, decode_events(file.read())))
-    return summaries
+def both_ways(directory):
+    """Summarises a trail, and returns the fields for a search without its summaries and for one with them."""
+    summarise(directory)
+    return {"no_summaries": True}, {}

@@ -1,0 +1,118 @@
+"""Applies a search's filters to summaries. Their rows name no session, and no event but the last."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from keycluster.node.audit.summaries.content import EVENT_SECTIONS, Section
+from keycluster.node.audit_tools.reading.attributes import RESOURCE_NAME
+from keycluster.node.audit_tools.reading.catalogue import title_of
+from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.filters import caller_named, short_name
+from keycluster.node.audit_tools.reading.query import Query, QueryFilter
+from keycluster.node.audit_tools.reading.summaries import CountedRow, Summary
+
+_OF_OPERATION: Final = ("EventName", "EventSource", "ReadOnly")
+_NOT_IN_ROWS: Final = ("AccessKeyId", "EventId", "Username")
+"""The lookup attributes that depend only on a call's operation, and those that a row may lack."""
+
+
+def kind_query(query: Query) -> Query:
+    """Returns the filters that depend only on a call's `Kind`, and the period."""
+    return Query(
+        query.period,
+        operation=query.operation,
+        error=query.error,
+        refused=query.refused,
+        succeeded=query.succeeded,
+        writes=query.writes,
+        custody=query.custody,
+        hides_console_reads=query.hides_console_reads,
+        attributes=tuple(one for one in query.attributes if one[0] in _OF_OPERATION),
+    )
+
+
+class SummaryFilter:
+    def __init__(self, query: Query) -> None:
+        self.query = query
+        self.sections = _sections_for(query)
+        """The sections that can have a match."""
+        attributes = tuple(one for one in query.attributes if one[0] not in _NOT_IN_ROWS)
+        self._names_session = _names_session(query.caller)
+        self.is_exact = attributes == query.attributes and not (query.sessions or self._names_session)
+        """Whether `rows` yields only matching calls, apart from their times."""
+        self._kind = QueryFilter(kind_query(query))
+        self._caller = QueryFilter(
+            Query(
+                caller=query.caller,
+                caller_ids=query.caller_ids,
+                own_calls_only=query.own_calls_only,
+                untraced=query.untraced,
+            )
+        )
+        self._target = QueryFilter(Query(key=query.key, keys=query.keys, attributes=attributes))
+        names = (query.key, *query.keys) if query.key else [text for name, text in attributes if name == RESOURCE_NAME]
+        self._key_endings = tuple(short_name(name.lower()) for name in names)
+
+    def rows(self, summary: Summary) -> Iterator[CountedRow]:
+        """Yields the rows that may have matching calls in the period."""
+        if Section.READS not in self.sections:
+            return
+        reads = summary.reads
+        rows = _passing(summary, range(len(reads.calls)), reads.kind, self._kind.matches_at_any_time)
+        if rows and self._key_endings:
+            named = {
+                index
+                for index, target in enumerate(reads.targets)
+                for name in target.names
+                if name.lower().endswith(self._key_endings)
+            }
+            rows = [row for row in rows if reads.target[row] in named]
+        if self.query.caller or self.query.untraced:
+            rows = _passing(summary, rows, reads.caller, self._may_be_by_caller)
+        for row in rows:
+            is_in_period = self._kind.first <= reads.last[row] and reads.first[row] <= self._kind.last
+            if is_in_period and self._target.matches_at_any_time((found := summary.row(row)).event):
+                yield found
+
+    def _may_be_by_caller(self, event: Event) -> bool:
+        if self._caller.matches_at_any_time(event):
+            return True
+        if event.user_identity.access_key_id:  # Only a long-term access key is in a row, and that is no session.
+            return False
+        # A chain that begins with an identity token and stays in one account names all of its callers.
+        origin = [one.type for one in event.chain.session_origin]
+        is_from_token = origin[:1] == ["WebIdentityUser"] and set(origin[1:]) <= {"Role"}
+        return self._names_session or (bool(self.query.sessions) and not is_from_token)
+
+
+def _passing(summary: Summary, rows: Sequence[int], column: list[int], test: Callable[[Event], bool]) -> list[int]:
+    """Filters rows by a test that depends only on one column. It runs once for each of that column's values."""
+    examples = {column[row]: row for row in rows}
+    passed = {value for value, row in examples.items() if test(summary.row(row).event)}
+    return [row for row in rows if column[row] in passed]
+
+
+def _names_session(text: str) -> bool:
+    if not text:
+        return False
+    caller = caller_named(text)
+    return caller.access_key_id.startswith("asia") or any(
+        name.startswith("assumed-role/") and not name.endswith("/") for name in caller.principals
+    )
+
+
+def _sections_for(query: Query) -> frozenset[Section]:
+    sections = set(Section) - {Section.MINUTES}
+    if (operations := QueryFilter.of(query).operations) is not None:
+        sections = {section for name in operations for section in _sections_of(name)}
+    if query.key:
+        sections -= {Section.SESSIONS, Section.INVENTORIES}
+    if query.resource:
+        sections -= {Section.READS}
+    return frozenset(sections)
+
+
+def _sections_of(operation: str) -> tuple[Section, ...]:
+    if section := EVENT_SECTIONS.get(title_of(operation)):
+        return (section,)
+    return (Section.SESSIONS,) if operation.startswith("sts:") else (Section.READS, Section.OTHERS)
