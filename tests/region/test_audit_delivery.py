@@ -48,6 +48,7 @@ def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.
         wait_for(lambda: refused in machines.log("a1"))
         store.does = ""
         wait_for(lambda: "CreateKey" in events(dict(store.objects)))
+        wait_for(lambda: any(name.startswith("/trail/kms/Summaries/") for name in dict(store.objects)))
         wait_for(lambda: "audit delivery has recovered" in machines.log("a1"))
         assert machines.stop("a1") == 0
     assert machines.log("a1").count(refused) == 1

@@ -88,6 +88,7 @@ OTHERS = {
         "audit serve PLACE", "key take-back BACKUP", "region compare --trail",
         "audit usage PLACE", "region confirm-restore --trail", "test simulate --before", "backup verify FILE",
     },
+    "a trail, to which files are only added (tests/node/audit_tools/test_summarising.py)": {"audit summarise PLACE"},
     "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {
         "seal change --key-file", "seal change --pipe",
     },

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from keycluster.cli.main import main
-from keycluster.cluster.environment import LookupLimits
+from keycluster.cluster.environment import Bucket, LookupLimits
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import encode_frame
@@ -37,6 +37,7 @@ from keycluster.node.audit_tools.reading.summaries import SummaryReader
 from keycluster.node.audit_tools.summarising import Silent, Written
 from keycluster.node.system.helper_process import open_helper
 from tests.support.node.audit_tools.summaries import summarise
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 
 ACCOUNT, REGION, DAY = "111122223333", "us-east-1", 20_000
 OPERATIONS = ("Encrypt", "Decrypt", "Encrypt", "DisableKey", "Encrypt", "CreateAlias", "sts:AssumeRole")
@@ -270,6 +271,25 @@ async def test_a_node_merges_a_day_in_a_helper_process(trail):
     paths(trail, "files-1")[0].unlink()
     assert await lookup.merge_summaries(DAY) is None
     assert (objects_read(trail), len(paths(trail, "files-1"))) == ({"days-1": 1}, 3)
+
+
+@pytest.mark.slow
+async def test_a_node_merges_a_day_in_a_bucket_as_in_a_directory(trail, monkeypatch):
+    config = SimpleNamespace(region=REGION, audit=SimpleNamespace(objects=Bucket("trail", "kms")))
+    lookup = TrailLookup(config, open_helper, LookupLimits(process_bytes=96 << 20), members=lambda: 1)
+    without_proxies(monkeypatch)
+    with moto_server("trail") as address:
+        for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():
+            monkeypatch.setenv(name, value)
+        s3 = s3_client(address)
+        for path in paths(trail, "CloudTrail"):
+            s3.put_object(Bucket="trail", Key=f"kms/{path.relative_to(trail)}", Body=path.read_bytes())
+        assert await lookup.merge_summaries(DAY) is None
+        assert summarise(trail).days == 1
+        for path in paths(trail, "*s-1"):
+            assert (
+                s3.get_object(Bucket="trail", Key=f"kms/{path.relative_to(trail)}")["Body"].read() == path.read_bytes()
+            )
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 4))))

@@ -102,6 +102,6 @@ async def test_a_verification_needs_less_memory_than_one_file(trail):
 @pytest.mark.nightly
 async def test_a_verification_beyond_its_share_gives_advice(tmp_path):
     write_trail(tmp_path, ACCOUNT, records=3, seconds=300, keys=1)
-    os.truncate(next(tmp_path.rglob("*.gz")), 100 * MIB)
+    os.truncate(next(tmp_path.rglob("*.json.gz")), 100 * MIB)
     *_, last = await replies(tmp_path, messages.Verify(ACCOUNT, time.time(), 2, None, None), 64)
     assert "fewer days" in last.message
