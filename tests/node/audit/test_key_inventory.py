@@ -1,0 +1,103 @@
+"""When inventories are taken, and which days they spare a bill. `test_summaries_property.py` adds faults."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from keycluster.cluster import features
+from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
+from keycluster.node.audit.key_inventory import AFTER_START_S, KEYS_PER_PART, LOOK_EVERY_S, InventoryRecorder
+from keycluster.node.audit.recorder import AuditRecorder
+from keycluster.node.audit.spool_capacity import SpoolCapacity
+from keycluster.node.audit_tools.reading.files import DATED, list_files
+from keycluster.node.audit_tools.reading.lifecycles import Month
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
+from keycluster.node.audit_tools.replay.writes import read_writes
+from keycluster.simulations.benchmarks.trail_search import deliver
+from tests.support.applying_context import NODE
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.node.api.region import KeptAtOnce
+from tests.support.node.audit.digests.signed_region import SignedRegion
+from tests.support.node.audit_tools.reading.delivered import Heard, moment
+
+DAY_S = 86_400
+
+
+class Leader(SignedRegion):
+    """It starts on 15 January 2027, with one key."""
+
+    def __init__(self, **fields):
+        super().__init__(**fields)
+        self.spool, self.room, self.key = KeptAtOnce(), SpoolCapacity(1_000), self.create_key()
+        trail = AuditRecorder(self.spool, cluster_time=self.consensus.cluster_time)
+        self.recorder = InventoryRecorder(node=NODE, consensus=self.consensus, trail=trail, room=self.room)
+
+    def parts(self, account=ACCOUNT):
+        records = (one for one in self.spool.records if one.account == account)
+        rendered = (render(one, CloudTrailWriter("us-east-1", "n1", "a"), FIRST_LINK) for one in records)
+        return [json.loads(text)["serviceEventDetails"] for text in rendered]
+
+
+async def test_it_is_daily_but_neither_at_a_start_nor_while_time_stands_still(nursery, autojump_clock):
+    leader = Leader()
+    await nursery.start(leader.recorder.run)
+    for passed, waited, taken in ((60, 60, 0), (0, AFTER_START_S, 0), (1, 0, 1), (3_600, 0, 1), (DAY_S, 0, 2)):
+        leader.machine.pass_time(passed)
+        await trio.sleep(waited + 2 * LOOK_EVERY_S)
+        assert len(leader.parts()) == taken
+
+
+async def test_a_region_that_can_still_be_rolled_back_takes_none():
+    leader = Leader(version=features.KEY_INVENTORIES.since - 1)
+    await leader.recorder.look()
+    assert (leader.spool.records, leader.consensus.proposed) == ([], [])
+
+
+async def test_many_keys_take_several_parts_and_an_account_without_keys_one():
+    leader = Leader()
+    keys = [leader.key, *(leader.machine.create_key().key_id for _ in range(KEYS_PER_PART))]
+    leader.announce(1, account=OTHER_ACCOUNT)
+    assert await leader.maker().sign_now(OTHER_ACCOUNT)
+    await leader.recorder.look()
+    assert [(part["part"], part.get("parts")) for part in leader.parts()] == [(1, None), (2, 2)]
+    assert [key["keyId"] for part in leader.parts() for key in part["keys"]] == sorted(keys)
+    assert [(part["parts"], part["keys"]) for part in leader.parts(OTHER_ACCOUNT)] == [(1, [])]
+
+
+async def test_an_account_with_a_full_share_of_the_spool_holds_up_no_other():
+    leader = Leader()
+    leader.create_key(caller=leader.machine.other)
+    leader.room.take("segment", ACCOUNT, 300)
+    await leader.recorder.look()
+    assert [record.account for record in leader.spool.records] == [OTHER_ACCOUNT]
+
+
+async def test_a_restore_has_nothing_to_replay_for_it(tmp_path):
+    leader = Leader()
+    await leader.recorder.look()
+    deliver(tmp_path, leader.spool.records)
+    [file], heard = list_files([DirectorySource(tmp_path)]), Heard()
+    coverage = SimpleNamespace(verified={}, unsigned=[file.name])
+    assert list(read_writes([file], coverage, since=DATED, reporter=heard)) == []
+    assert (heard.read, heard.unreadable) == ([file.name], {})
+
+
+@pytest.mark.parametrize(
+    ("month", "days", "hours", "remarks"),
+    [("2027-03", {"02/24", "03/16"}, 2 * 744, 0), ("2027-01", {"01/15"}, 2 * (16 * 24 + 16), 2)],
+)
+async def test_a_bill_reads_only_back_to_the_nearest_one(tmp_path, month, days, hours, remarks):
+    leader, heard = Leader(), Heard()
+    leader.ask("RotateKeyOnDemand", key_id=leader.key)
+    for _ in range(7):
+        await leader.recorder.look()
+        leader.machine.pass_time(20 * DAY_S)
+    deliver(tmp_path, leader.spool.records)
+    trail = BilledTrail([DirectorySource(tmp_path)], ACCOUNT, heard)
+    usage = count_usage(trail, month=Month.parse(month), now=moment("2028-01-01"))
+    assert [(key.created, key.rotations, key.hours) for key in usage.keys] == [(moment("2027-01-15T08:00"), 1, hours)]
+    assert {name.partition("/2027/")[2][:5] for name in heard.read} == days
+    assert len(list(usage.remarks())) == remarks
