@@ -84,8 +84,10 @@ def test_a_role_is_one_caller_and_conditional_if_a_sessions_name_matters(site):
         assert (found.checked, found.omissions) == (2, ())
         return [(one.principal, one.count, one.decision.access, one.is_last_denied) for one in found.affected]
 
-    for key in keys:
-        assert trio.run(preview, key, [for_role]) == []
+    # Session policies can limit what a key policy gives to a role, but not what it gives to a session.
+    assert trio.run(preview, keys[1], [for_role]) == [(f"{sessions}*", 2, "conditional", False)]
+    for key, current in zip(keys, ([for_role], [for_a, for_b]), strict=True):
+        assert trio.run(preview, key, current) == []
         assert trio.run(preview, key, []) == [(f"{sessions}*", 2, "denied", True)]
         assert trio.run(preview, key, [for_a]) == [(f"{sessions}*", 2, "conditional", True)]
         assert trio.run(preview, key, [for_role, for_a | {"Effect": "Deny"}]) == [

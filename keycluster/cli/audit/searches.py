@@ -12,31 +12,30 @@ from msgspec.structs import replace
 
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, reason
-from keycluster.cli.common.progress import file_progress
-from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, readings
+from keycluster.cli.common.progress import Show, file_progress
+from keycluster.cli.common.trail_files import MISTAKEN, ReadProgress, open_sources
 from keycluster.client.trail_search import SearchResult, search_trail
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.trail import CallerEvents, LookupEventsRequest, LookupEventsResponse, TrailEvent
 from keycluster.node.audit.gaps import omissions_for
 from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.link_index import LinkIndex
+from keycluster.node.audit_tools.lookup.trail_days import TrailDays, trails_in
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group, add_to_role
 from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.excerpts import ExcerptFinder
-from keycluster.node.audit_tools.reading.files import ALWAYS, Period, Reporter, TrailFile, list_files
+from keycluster.node.audit_tools.reading.files import ALWAYS, Period, Reporter, TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name, short_name
 from keycluster.node.audit_tools.reading.links import ExtendedQuery, Links, follows_sessions, needs_links
-from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
+from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, in_time_order, matching_records
 from keycluster.node.audit_tools.reading.recorded_gaps import recorded_gaps
 from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, query_of
-from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, spans_of
 from keycluster.node.audit_tools.reading.summaries import SummaryReader, by_folder
 from keycluster.node.audit_tools.reading.totals import Totals, summaries_suffice
 from keycluster.node.audit_tools.reading.untraced import UntracedCalls
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.node.audit_tools.reading.sources import Source
 
 PrintRecord = Callable[[bytes], object]
 
@@ -55,123 +54,112 @@ def search_files(
     options: argparse.Namespace, request: LookupEventsRequest, limit: int | None, print_record: PrintRecord | None
 ) -> Outcome:
     """With `print_record`, records are passed to it as they are found, and aren't returned."""
-    result, has_more, unreadable = SearchResult(), False, dict[str, str]()
-    uses_summaries = not request.no_summaries
     with open_sources(options.places) as sources:
-        accounts = _accounts_in(sources)
-        extended = _extended(sources, query_of(request), unreadable, accounts, uses_summaries=uses_summaries)
-        query = extended.query
-        with listing() as listed:
-            days = list_files(sources, period=_whole_days(query.period), listed=listed)
-            later = Period(query.period.begin, ALWAYS.end)
-            regions_own = list_files(sources, account=REGION_ACCOUNT, period=later)
-        files = [file for file in days if file.may_have(query.period)]
-        with readings(len(regions_own)) as reading:
-            gaps = omissions_for(request, recorded_gaps(regions_own, reading, uses_summaries=uses_summaries))
-        unreadable |= reading.unreadable
-        start = None if request.start_time is None else _later_start(sources, days, query.period.begin)
-        counted, untraced = CountedCalls(query), UntracedCalls(query)
-
-        def note_omissions(file: TrailFile, content: bytes) -> None:
-            counted.add_file(file, content)
-            untraced.add_file(file, content)
-
-        finder = ExcerptFinder(lambda: (query, *counted.queries, *untraced.queries), uses_summaries=uses_summaries)
-        with readings(len(days), prints=print_record is not None and not request.group_by_caller) as reading:
-            found = search(
-                days,
-                query,
-                newest_first=not options.oldest_first,
-                reporter=reading,
-                on_content=note_omissions,
-                read=finder.read_parts,
+        try:
+            return _search_trails(
+                list(trails_in(sources)), request, limit, print_record, newest_first=not options.oldest_first
             )
-            first = [] if request.group_by_caller else list(islice(found, 1))
-            if request.group_by_role and uses_summaries and summaries_suffice(query):
-                result.callers = _from_summaries(days, query, Totals(query, counted, untraced), reading)
-            elif request.group_by_caller:
-                result.callers = _grouped(found, by_role=bool(request.group_by_role))
-            elif print_record is not None:
-                for record in islice(chain(first, found), limit):
-                    print_record(record.text)
-            else:
-                result.events = [_described(record, query) for record in islice(chain(first, found), limit)]
-                has_more = next(found, None) is not None
+        except OSError as error:
+            if error.filename is None:  # Not a listing's error, but that of standard output.
+                raise
+            raise CommandFailed(reason(error), status=MISTAKEN) from None
+
+
+def _search_trails(
+    trails: Sequence[AccountFiles],
+    request: LookupEventsRequest,
+    limit: int | None,
+    print_record: PrintRecord | None,
+    *,
+    newest_first: bool,
+) -> Outcome:
+    result, has_more, reading = SearchResult(), False, ReadProgress(lambda _files: None)
+    accounts, uses_summaries = {trail.account for trail in trails}, not request.no_summaries
+    extended = _extended(trails, query_of(request), reading, uses_summaries=uses_summaries)
+    query = extended.query
+    days, counted, untraced = TrailDays(trails, query.period), CountedCalls(query), UntracedCalls(query)
+    newest = days.newest_file()
+
+    def matches(file: TrailFile, content: bytes) -> list[MatchedRecord]:
+        counted.add_file(file, content)
+        untraced.add_file(file, content)
+        return matching_records(query, file, content)
+
+    finder = ExcerptFinder(lambda: (query, *counted.queries, *untraced.queries), uses_summaries=uses_summaries)
+    with file_progress("days", len(days), prints=print_record is not None and not request.group_by_caller) as show:
+        files = _showing_days(days.files(newest_first=newest_first), show)
+        found = in_time_order(finder.read_parts(files, matches, reading), newest_first=newest_first)
+        first = [] if request.group_by_caller else list(islice(found, 1))
+        if request.group_by_role and uses_summaries and summaries_suffice(query):
+            result.callers = _from_summaries(files, query, Totals(query, counted, untraced), reading)
+        elif request.group_by_caller:
+            result.callers = _grouped(found, by_role=bool(request.group_by_role))
+        elif print_record is not None:
+            for record in islice(chain(first, found), limit):
+                print_record(record.text)
+        else:
+            result.events = [_described(record, query) for record in islice(chain(first, found), limit)]
+            has_more = next(found, None) is not None
+
     has_matched = bool(first or result.callers)
     if not has_matched and query.key:  # Only now: a rejected call's record may have any string as its key.
         _check_key(query.key)
-    if files:
+    if newest is not None:
         extended.is_caller_known |= has_matched
-        extended.check_reach(accounts={file.account for file in files}, regions={file.region for file in files})
+        extended.check_reach(accounts={one.account for one in days.trails}, regions={one.region for one in days.trails})
+    own = TrailDays([one for one in trails if one.account == REGION_ACCOUNT], Period(query.period.begin, ALWAYS.end))
+    with file_progress("days of the region's own trail", len(own), prints=False) as show:
+        files = _showing_days(own.files(newest_first=False), show)
+        gaps = omissions_for(request, recorded_gaps(files, reading, uses_summaries=uses_summaries))
+    start = None if request.start_time is None else _later_start(trails, query.period.begin)
     if query.custody and REGION_ACCOUNT not in accounts:
         extended.omissions.append(f"The region's own trail, of account {REGION_ACCOUNT}, isn't among these files.")
     omissions = (*extended.omissions, *untraced.omissions, *counted.omissions, *gaps)
     result.last = LookupEventsResponse(events=(), notes=tuple(extended.notes), omissions=omissions, trail_start=start)
-    return Outcome(result, has_more, unreadable | reading.unreadable, _completeness(files, accounts))
+    return Outcome(result, has_more, reading.unreadable, _completeness(newest, accounts))
 
 
-def _whole_days(period: Period) -> Period:
-    """Widens a period, because a day summary is used only if all of its files are listed."""
-    end = period.end.replace(hour=23, minute=59, second=59, microsecond=999_999)
-    return Period(
-        period.begin.replace(hour=0, minute=0, second=0, microsecond=0),
-        min(end, ALWAYS.end - datetime.resolution) + datetime.resolution,
-    )
+def _showing_days(files: Iterable[TrailFile], show: Show) -> Iterator[TrailFile]:
+    for done, (_, day) in enumerate(groupby(files, lambda file: file.newest.date())):
+        show(done)
+        yield from day
 
 
-def _completeness(files: Sequence[TrailFile], accounts: set[str]) -> str:
+def _completeness(last: TrailFile | None, accounts: set[str]) -> str:
     """An idle node leaves no files, just like one that can't deliver, so files can't prove that they are complete."""
-    end = f"The searched files end at {files[-1].newest:%Y-%m-%d %H:%M} UTC" if files else "No file covers this period"
+    end = f"The searched files end at {last.newest:%Y-%m-%d %H:%M} UTC" if last else "No file covers this period"
     gaps = "" if REGION_ACCOUNT in accounts else f", and gaps, which the trail of account {REGION_ACCOUNT} records"
     return f"{end}. Not checked: whether every node's records are here{gaps}. A search without files checks that."
 
 
-def _accounts_in(sources: "Sequence[Source]") -> set[str]:
-    with listing():
-        return {folder.split("/")[-2] for source in sources for folder in source.folders([ROOT])}
-
-
-def _later_start(sources: "Sequence[Source]", in_period: Sequence[TrailFile], begin: datetime) -> float | None:
+def _later_start(trails: Sequence[AccountFiles], begin: datetime) -> float | None:
     """Returns the start of the trail's first day, if that is after `begin`."""
-    if any(file.newest.date() <= begin.date() for file in in_period):
-        return None
-    with listing():
-        start = min(filter(None, (trail.start() for trail in _trails_in(sources))), default=begin)
+    start = min(filter(None, (trail.start() for trail in trails)), default=begin)
     return start.timestamp() if begin < start else None
 
 
-def _trails_in(sources: "Sequence[Source]") -> Iterator[AccountFiles]:
-    """Yields the files of each source, account and region. Raises OSError."""
-    for source in sources:
-        for span in spans_of(source, RECORDS):
-            _, account, _, region, _ = span.prefix.split("/")
-            yield AccountFiles(source, region, account)
-
-
 def _extended(
-    sources: "Sequence[Source]", query: Query, unreadable: dict[str, str], accounts: set[str], *, uses_summaries: bool
+    trails: Sequence[AccountFiles], query: Query, reporter: Reporter, *, uses_summaries: bool
 ) -> ExtendedQuery:
+    accounts = {trail.account for trail in trails}
     # A session's origin doesn't name another account's role, but that account's trail has the link.
     may_cross = "role/" in query.caller.lower() and not query.own_calls_only and len(accounts - {REGION_ACCOUNT}) > 1
     if not needs_links(query) and not may_cross:
         return ExtendedQuery(query)
     links, steps = Links(with_sessions=may_cross or follows_sessions(query)), 0
-    try:
-        trails = list(_trails_in(sources))
-        with file_progress("finding aliases, sessions and renames", None, prints=False) as show:
-            for trail in trails:
-                index = LinkIndex(links, uses_summaries=uses_summaries, skips_failures=True)
-                for _ in index.refresh(trail, asked_at=0, now=0):
-                    show(steps := steps + 1)
-                unreadable.update((file.place, why) for file, why in index.unreadable.reasons.items())
-    except OSError as error:
-        raise CommandFailed(reason(error), status=MISTAKEN) from None
-    return links.extend(query, accounts={trail.account for trail in trails})
+    with file_progress("finding aliases, sessions and renames", None, prints=False) as show:
+        for trail in trails:
+            index = LinkIndex(links, uses_summaries=uses_summaries, skips_failures=True)
+            for _ in index.refresh(trail, asked_at=0, now=0):
+                show(steps := steps + 1)
+            for file, why in index.unreadable.reasons.items():
+                reporter.cannot_read(file, why)
+    return links.extend(query, accounts=accounts)
 
 
-def _from_summaries(days: Sequence[TrailFile], query: Query, totals: Totals, reporter: Reporter) -> list[CallerEvents]:
+def _from_summaries(files: Iterable[TrailFile], query: Query, totals: Totals, reporter: Reporter) -> list[CallerEvents]:
     reader = SummaryReader(totals.sections, reporter, period=query.period)
-    for _, day in groupby(days, lambda file: file.newest.date()):
+    for _, day in groupby(files, lambda file: file.newest.date()):
         left: list[TrailFile] = []
         for folder in by_folder(day):
             covered = set[str]()

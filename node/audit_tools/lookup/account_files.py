@@ -84,6 +84,13 @@ def before_day_of(moment: datetime) -> str:
     return f"{moment - timedelta(days=1):%Y%m%d}T2359Z_~.json.gz"
 
 
+def day_of_folder(folder: str) -> date | None:
+    try:
+        return date.fromisoformat("-".join(folder.split("/")[-4:-1]))
+    except ValueError:
+        return None
+
+
 def _day_of(files: list[TrailFile]) -> date:
     return files[0].newest.date()
 

@@ -8,7 +8,7 @@ from datetime import date, timedelta
 from typing import Final
 
 from keycluster.node.audit.summaries.layout import DAY_SUMMARY, base_name, folder_of
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles, day_of_folder
 from keycluster.node.audit_tools.lookup.paging import FILE_WORK, LISTING_WORK
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, UnreadableFiles
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, batched
@@ -61,7 +61,7 @@ class LinkIndex:
                 self._retried, self.unreadable = set(self.unreadable.reasons), UnreadableFiles()
             begun, last, visited = self._pass = self._pass or (now, date.max, 0)
             for folder, summary in self._days(files, last):
-                if (day := _day_of(folder)) is None:
+                if (day := day_of_folder(folder)) is None:
                     continue
                 if day < self.links.since:
                     break
@@ -82,6 +82,8 @@ class LinkIndex:
                 month = folder_of(folder[:-1])
                 with suppress(*UNUSABLE):
                     summaries = day_summaries(files.source, month)
+                unread = (one for one in summaries if one <= folder and day_of_folder(one) not in self._read)
+                files.source.expect([summaries[one][0] for one in sorted(unread, reverse=True)])
             yield folder, summaries.get(folder, [""])[0]
 
     def _read_unlisted(self, files: AccountFiles, name: str, read: "array[int]") -> int | None:
@@ -146,13 +148,6 @@ class LinkIndex:
             self.unreadable.cannot_read(file, getattr(error, "strerror", None) or str(error))
             return 0
         return parts.size
-
-
-def _day_of(folder: str) -> date | None:
-    try:
-        return date.fromisoformat("-".join(folder.split("/")[-4:-1]))
-    except ValueError:
-        return None
 
 
 class LinkIndexes:

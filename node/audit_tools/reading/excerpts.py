@@ -5,7 +5,7 @@ it has only counted a call that may match. The day summary is tried first, and t
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Final, TypeVar
 
@@ -67,8 +67,8 @@ class ExcerptFinder:
         return found
 
     def read_parts(
-        self, files: Sequence[TrailFile], decode: Callable[[TrailFile, bytes], T], reporter: Reporter
-    ) -> Iterator[tuple[TrailFile, T]]:
+        self, files: Iterable[TrailFile], decode: Callable[[TrailFile, bytes], list[T]], reporter: Reporter
+    ) -> Iterator[tuple[TrailFile, list[T]]]:
         """Like `files.read_parts`, but decodes excerpts where it can, and no file outside the first query's period."""
         period = self._queries()[0].period
         for _, of_day in groupby(files, lambda file: file.newest.date()):
@@ -84,8 +84,8 @@ class ExcerptFinder:
                     else:
                         for file, excerpt in run:
                             reporter.reads(file)
-                            if excerpt:
-                                yield file, decode(file, excerpt)
+                            # An empty result matters too: it releases the records that `in_time_order` holds back.
+                            yield file, decode(file, excerpt) if excerpt else []
 
 
 def _excerpts(summary: Summary, filters: Sequence[SummaryFilter]) -> dict[str, bytes]:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -265,35 +265,26 @@ class MatchedRecord(NamedTuple):
     """The record's JSON, exactly as in its file."""
 
 
-_Matcher = Callable[[TrailFile, bytes], list[MatchedRecord]]
-_Read = Callable[[Sequence[TrailFile], _Matcher, Reporter], Iterator[tuple[TrailFile, list[MatchedRecord]]]]
-
-
 def search(
-    files: Sequence[TrailFile],
-    question: Query,
-    *,
-    newest_first: bool,
-    reporter: Reporter,
-    on_content: Callable[[TrailFile, bytes], object] = lambda _file, _content: None,
-    read: _Read = read_parts,
+    files: Sequence[TrailFile], question: Query, *, newest_first: bool, reporter: Reporter
 ) -> Iterator[MatchedRecord]:
-    """Yields the matching records in time order. `files` must be sorted as `list_files` sorts them.
+    """Scans files, without their summaries, for `in_time_order`. They must be sorted as `list_files` sorts them."""
+    ordered = files[::-1] if newest_first else files
+    return in_time_order(read_parts(ordered, partial(matching_records, question), reporter), newest_first=newest_first)
+
+
+def in_time_order(
+    by_file: Iterable[tuple[TrailFile, list[MatchedRecord]]], *, newest_first: bool
+) -> Iterator[MatchedRecord]:
+    """Sorts and deduplicates the records of files that come in that order.
 
     With `newest_first`, a record is yielded as soon as no remaining file can have a newer one. Otherwise a day's
-    records are buffered, because a file's name doesn't give the time of its oldest record. `on_content` gets the
-    JSON of each file or part that is read. Summaries are used only if `read` is `ExcerptFinder.read_parts`.
+    records are buffered, because a file's name doesn't give the time of its oldest record.
     """
-
-    def matching_in(file: TrailFile, content: bytes) -> list[MatchedRecord]:
-        on_content(file, content)
-        return matching_records(question, file, content)
-
     seen = SeenEvents()
     waiting: dict[int, list[MatchedRecord]] = {}
     """Buffered records, by minute since the epoch."""
-    ordered = files[::-1] if newest_first else files
-    for file, matching in read(ordered, matching_in, reporter):
+    for file, matching in by_file:
         bound = _minute(file.newest if newest_first else file.oldest)
         settled = [minute for minute in waiting if (minute > bound if newest_first else minute < bound)]
         yield from _take(waiting, settled, newest_first=newest_first)

@@ -96,7 +96,7 @@ def add_log(folder: Path, trail: SmallTrail) -> None:
 
 
 def add_stray(folder: Path, trail: SmallTrail) -> None:
-    """`audit query` reads such a file."""
+    """A recursive reader, such as Spark, reads such a file."""
     path = logs(folder)[0]
     stray = folder / "AWSLogs/other/CloudTrail/us-east-1" / path.name.replace("_CloudTrail_", "_CloudTrail_x")
     stray.parent.mkdir(parents=True)

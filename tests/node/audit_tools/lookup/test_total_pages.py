@@ -159,6 +159,16 @@ def test_a_rare_keys_event_opens_only_its_file(merged, opened, capsys):
     assert len(printed(capsys, merged, "--key", RARE, "--json").out.splitlines()) == len(set(opened)) == 1
 
 
+def test_the_newest_record_of_files_is_found_without_listing_old_days(merged, capsys, monkeypatch):
+    for day in range(1, 20):
+        write_files(merged, event(f"2025-11-{day:02}", "Decrypt"))
+    summarise(merged)
+    listed, names = [], DirectorySource.names
+    monkeypatch.setattr(DirectorySource, "names", lambda source, spans: listed.extend(spans) or names(source, spans))
+    assert printed(capsys, merged, "--key", RARE, "--limit=1", "--json").out
+    assert not [span for span in listed if "/11/01/" in span.prefix]
+
+
 def test_sessions_are_grouped_by_role_and_origin_except_in_the_released_json(merged, capsys):
     words = (merged, "--caller=role/api", "--by-caller")
     assert len(printed(capsys, *words).out.splitlines()[1:]) == 2
