@@ -9,7 +9,7 @@ recompute them from a delivered file.
 
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from hashlib import sha256
 from typing import Any, Final
@@ -51,6 +51,8 @@ REPLICATED: Final = "Replicated"
 """In `AuditRecord.shown` of a write that came from a linked region: fields that replace those of the event."""
 FIRST_LINK: Final = "0" * 64
 MATERIAL_IDS_KEPT: Final = 1_024
+IDENTITIES_KEPT: Final = 4_096
+RESOURCES_KEPT: Final = 1_024
 KINDS_KEPT: Final = 1_024
 _EVENT_LABEL: Final = b"keycluster/audit-event/1"
 _COPY_LABEL: Final = b"keycluster/audit-copy/1"
@@ -92,6 +94,10 @@ class CloudTrailWriter:
     region: str
     node: str
     incarnation: str
+    identities: dict[object, tuple[msgspec.Raw, msgspec.Raw | None]] = field(
+        default_factory=dict, compare=False, repr=False
+    )
+    """The cache of `_identity`."""
 
 
 def render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> bytes:
@@ -121,16 +127,32 @@ def link(text: bytes) -> str:
 
 def _event(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict[str, Any]:
     event = _envelope(record, writer)
+    identity, origin = _identity(record, writer)
     is_regions_own = record.is_region and not record.shared_by
-    event["userIdentity"] = _region(record.account) if is_regions_own else user_identity(record)
+    event["userIdentity"] = _region(record.account) if is_regions_own else identity
     event["requestParameters"] = parameters = _parameters(record)
     event["responseElements"] = _response(record)
-    event["additionalEventData"] = _additional(record, writer, previous)
+    event["additionalEventData"] = _additional(record, writer, previous, origin)
     if record.is_region and isinstance(record.shown, dict) and REPLICATED in record.shown:
         event |= record.shown[REPLICATED]
     if record.version == 1 and (arn := _inferred_key(record, writer, parameters)):
         event["resources"] = [_resource(arn)]
     return event
+
+
+def _identity(record: AuditRecord, writer: CloudTrailWriter) -> tuple[msgspec.Raw, msgspec.Raw | None]:
+    """Returns the JSON of `userIdentity` and `sessionOrigin`, cached by all fields that `user_identity.py` reads."""
+    key = record.caller, record.access_key_id, record.account, record.shared_by, record.version
+    if (found := writer.identities.get(key)) is None:
+        if len(writer.identities) >= IDENTITIES_KEPT:
+            writer.identities.clear()
+        origin = session_origin(record)
+        found = writer.identities[key] = _encoded(user_identity(record)), _encoded(origin) if origin else None
+    return found
+
+
+def _encoded(value: object) -> msgspec.Raw:
+    return msgspec.Raw(_ENCODER.encode(value))
 
 
 def _envelope(record: AuditRecord, writer: CloudTrailWriter) -> dict[str, Any]:
@@ -194,8 +216,10 @@ def is_read_only(operation: Operation) -> bool:
     return (operation.plane in (Plane.DATA, Plane.READ)) != is_exception
 
 
-def _resource(arn: str) -> dict[str, str]:
-    return {"accountId": account_of(arn), "type": "AWS::IAM::Role" if is_role(arn) else "AWS::KMS::Key", "ARN": arn}
+@lru_cache(maxsize=RESOURCES_KEPT)
+def _resource(arn: str) -> msgspec.Raw:
+    kind = "AWS::IAM::Role" if is_role(arn) else "AWS::KMS::Key"
+    return _encoded({"accountId": account_of(arn), "type": kind, "ARN": arn})
 
 
 def _region(account: str) -> dict[str, str]:
@@ -267,7 +291,9 @@ def _lower(name: str) -> str:
     return name if name[:2].isupper() else name[:1].lower() + name[1:]
 
 
-def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict[str, Any]:
+def _additional(
+    record: AuditRecord, writer: CloudTrailWriter, previous: str, origin: msgspec.Raw | None
+) -> dict[str, Any]:
     ours = _chain(record, writer, previous)
     if record.is_applied:
         ours["appliedAt"] = precise_time(record.time)
@@ -277,7 +303,7 @@ def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) ->
         ours["repeatOf"] = uuid_text(record.repeat_of)
     if record.unique_ids:
         ours["uniqueIds"] = [{"arn": arn, "id": unique_id} for arn, unique_id in record.unique_ids]
-    if origin := session_origin(record):
+    if origin is not None:
         ours["sessionOrigin"] = origin
     if record.denial is not None:
         fields = msgspec.structs.asdict(record.denial)

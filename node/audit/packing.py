@@ -10,6 +10,7 @@ Packing is deterministic. If a node crashes between delivering a file and deleti
 again with the same name and content.
 """
 
+import gc
 import sys
 import time
 import zlib
@@ -240,6 +241,8 @@ def answer(question: bytes) -> bytes:
 
 
 def main() -> int:
+    gc.freeze()
+    gc.set_threshold(100_000)  # Packing creates many objects and no cycles.
     sys.stdout.buffer.write(answer(sys.stdin.buffer.read()))
     return 0
 

@@ -16,6 +16,7 @@ from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.audit.cloudtrail import KMS, event_at
 from keycluster.node.audit.summaries.content import (
     EVENT_SECTIONS,
+    KEPT_READS,
     Caller,
     CoveredFile,
     Header,
@@ -44,6 +45,8 @@ SESSIONS_CACHED: Final = 4_096
 DAY_S: Final = 86_400
 _UNDATED_DAYS: Final = 365
 _STS: Final = "sts.amazonaws.com"
+_STS_READS: Final = ("GetCallerIdentity", "Unknown")
+_IAM: Final = "iam.amazonaws.com"
 _CALL: Final = "AwsApiCall"
 _KEY: Final = "AWS::KMS::Key"
 
@@ -64,7 +67,7 @@ class _KeyNames(Struct, rename="camel", frozen=True, gc=False):
 class _Chain(Struct, rename="camel", frozen=True, gc=False):
     incarnation: str = ""
     number: int = 0
-    session_origin: tuple[Principal, ...] = ()
+    session_origin: Raw = Raw(b"[]")
 
 
 class _Additional(Struct, frozen=True, gc=False):
@@ -77,8 +80,10 @@ class _Present(Struct, frozen=True, gc=False):
 
 
 class _Record(Struct, rename="camel", frozen=True, gc=False):
+    """Callers, keys and times repeat, so they are decoded only at their first occurrence."""
+
     event_id: str = msgspec.field(name="eventID")
-    event_time: Annotated[datetime, Meta(tz=True)]
+    event_time: str
     event_name: str
     event_source: str = ""
     event_type: str = _CALL
@@ -87,13 +92,17 @@ class _Record(Struct, rename="camel", frozen=True, gc=False):
     user_agent: str | None = None
     error_code: str = ""
     read_only: bool = False
-    user_identity: Principal = Principal()
+    user_identity: Raw = Raw(b"{}")
     request_parameters: _KeyNames | None = None
     response_elements: _Present | None = None
-    resources: tuple[_Resource, ...] | None = None
+    resources: Raw = Raw(b"null")
     additional_event_data: _Additional | None = None
 
 
+_Time = Annotated[datetime, Meta(tz=True)]
+_PRINCIPAL: Final = msgspec.json.Decoder(Principal)
+_ORIGIN: Final = msgspec.json.Decoder(tuple[Principal, ...])
+_RESOURCES: Final = msgspec.json.Decoder[list[_Resource] | None](list[_Resource] | None)
 _RECORD: Final = msgspec.json.Decoder(_Record)
 _NO_CHAIN: Final = _Additional()
 
@@ -181,10 +190,10 @@ class FileSummaryBuilder:
         self._seconds = seconds
         self._positions = Positions()
         self._counts = _Counts()
-        self._callers: dict[tuple[Principal, tuple[Principal, ...]], int] = {}
-        self._targets: dict[tuple[tuple[_Resource, ...] | None, _KeyNames | None], int] = {}
+        self._callers: dict[tuple[bytes, bytes], tuple[int, str, bool]] = {}
+        self._targets: dict[tuple[bytes, _KeyNames | None], int] = {}
         """`_callers` and `_targets` cache indexes by the fields that they are derived from."""
-        self._times: dict[datetime, int] = {}
+        self._times: dict[str, int] = {}
         self._kept = defaultdict[Section, list[bytes]](list)
         self._kept_bytes = 0
 
@@ -203,11 +212,11 @@ class FileSummaryBuilder:
         incarnation, number = chain.incarnation, chain.number
         second = self._times.get(record.event_time)
         if second is None:
-            second = self._times[record.event_time] = max(0, int(record.event_time.timestamp()))
+            second = self._times[record.event_time] = max(0, int(msgspec.convert(record.event_time, _Time).timestamp()))
         is_new = bool(incarnation) and self._positions.add(incarnation, account, number)
         if not (
             record.read_only
-            and record.event_source == KMS
+            and (record.event_source == KMS or _names_only_keys(record))
             and record.event_type == _CALL
             and record.response_elements is None
             and second // DAY_S == self._day
@@ -223,28 +232,28 @@ class FileSummaryBuilder:
             self._count(record, chain, second, additional.count)
 
     def _keep(self, record: _Record, text: bytes) -> None:
-        by_source = Section.SESSIONS if record.event_source == _STS else Section.OTHERS
+        is_session = record.event_source == _STS and record.event_name not in _STS_READS
+        by_source = Section.SESSIONS if is_session else Section.OTHERS
         self._kept[EVENT_SECTIONS.get(record.event_name, by_source)].append(text)
         self._kept_bytes += len(text)
 
     def _count(self, record: _Record, chain: _Chain, second: int, calls: int) -> None:
-        counts, who = self._counts, record.user_identity
-        kind = counts.index(
-            counts.kinds,
-            Kind(
-                record.event_name,
-                record.aws_region,
-                record.recipient_account_id,
-                who.account_id,
-                record.error_code,
-                who.type == "AWSAccount",
-                record.user_agent == CONSOLE_USER_AGENT,
-            ),
+        counts, session = self._counts, (bytes(record.user_identity), bytes(chain.session_origin))
+        caller, caller_account, is_copy = self._callers.get(session) or self._new_caller(session)
+        described = Kind(
+            record.event_name,
+            record.aws_region,
+            record.recipient_account_id,
+            caller_account,
+            record.error_code,
+            is_copy,
+            record.user_agent == CONSOLE_USER_AGENT,
+            record.event_source,
         )
-        if (caller := self._callers.get((who, chain.session_origin))) is None:
-            caller = self._new_caller(who, chain.session_origin)
-        if (target := self._targets.get((record.resources, record.request_parameters))) is None:
-            target = self._new_target(record.resources, record.request_parameters)
+        if (kind := counts.kinds.get(described)) is None:
+            kind = counts.index(counts.kinds, described)
+        if (target := self._targets.get(named := (bytes(record.resources), record.request_parameters))) is None:
+            target = self._targets[named] = counts.index(counts.targets, _target(*named))
         if (row := counts.rows.get((kind, caller, target))) is None:
             counts.rows[kind, caller, target] = _Row(calls, second, second, chain.incarnation, chain.number)
         else:
@@ -252,18 +261,15 @@ class FileSummaryBuilder:
         minutes, minute = counts.minutes[kind], second - second % 60
         minutes[minute] = minutes.get(minute, 0) + calls
 
-    def _new_caller(self, who: Principal, origin: tuple[Principal, ...]) -> int:
+    def _new_caller(self, session: tuple[bytes, bytes]) -> tuple[int, str, bool]:
+        """Returns the caller's index, its account, and whether its records are copies."""
         if len(self._callers) >= SESSIONS_CACHED:
             self._callers.clear()
+        who, origin = _PRINCIPAL.decode(session[0]), _ORIGIN.decode(session[1])
         caller = Caller(_without_session(who), tuple(map(_without_session, origin)))
-        index = self._callers[who, origin] = self._counts.index(self._counts.callers, caller)
-        return index
-
-    def _new_target(self, resources: tuple[_Resource, ...] | None, asked: _KeyNames | None) -> int:
-        keys = tuple([one.arn for one in resources or () if one.type == _KEY])
-        target = Target(keys) if asked is None else Target(keys, *astuple(asked))
-        index = self._targets[resources, asked] = self._counts.index(self._counts.targets, target)
-        return index
+        found = self._counts.index(self._counts.callers, caller), who.account_id, who.type == "AWSAccount"
+        self._callers[session] = found
+        return found
 
     def finish(self, file: str) -> tuple[Header, dict[Section, bytes]]:
         """Returns the header and the compressed sections. `file` is the log file's base name."""
@@ -324,6 +330,18 @@ class DaySummaryBuilder:
         sections = self._counts.sections() | {name: b"".join(self._kept.pop(name)) for name in sorted(self._kept)}
         files = [file for _, file in sorted(self._files.items())]
         return Header(1, files, list(self._positions), self._counts.times), sections
+
+
+def _names_only_keys(record: _Record) -> bool:
+    """Whether a row can hold the resources of a read that isn't one of KMS."""
+    if record.event_source == _IAM or record.event_name in KEPT_READS:
+        return False
+    return all(one.type == _KEY for one in _RESOURCES.decode(record.resources) or ())
+
+
+def _target(resources: bytes, asked: _KeyNames | None) -> Target:
+    keys = tuple([one.arn for one in _RESOURCES.decode(resources) or () if one.type == _KEY])
+    return Target(keys) if asked is None else Target(keys, *astuple(asked))
 
 
 def _without_session(who: Principal) -> Principal:

@@ -1,8 +1,8 @@
 """The format of a summary: gzipped JSON lines, first a header and then its sections.
 
-KMS reads, which include cryptographic operations, are *counted*. Every other record is *kept* whole, because a write
-can be recorded twice, and only its event id shows that. Each section is compressed by itself, so a reader decompresses
-only those that it needs.
+Reads, which include cryptographic operations, are *counted*. Writes are *kept* whole, because one can be recorded
+twice, and only its event id shows that. So are reads that name an IAM resource, which searches need. Each section is
+compressed by itself, so a reader decompresses only those that it needs.
 
 Any change to what is counted or kept, or in which section, needs a new format version (`layout.py`): `audit verify`
 rebuilds summaries and compares them.
@@ -19,6 +19,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.summaries.positions import ChainRange
 
 T = TypeVar("T")
@@ -45,7 +46,7 @@ class Section(StrEnum):
     INVENTORIES = "inventories"
     """`EVENT_SECTIONS` lists the kept records of these three."""
     SESSIONS = "sessions"
-    """The records of STS."""
+    """The records of STS's writes."""
     OTHERS = "others"
     """All other kept records."""
 
@@ -61,6 +62,8 @@ EVENT_SECTIONS: Final[Mapping[str, Section]] = {
     **dict.fromkeys(("RestoreRegion", "CreateBackup", "AuditTrailGap"), Section.LIFECYCLES),
     "KeyInventory": Section.INVENTORIES,
 }
+KEPT_READS: Final = frozenset({"RefusedRequests", "ListRoleSessions", *EVENT_SECTIONS})
+"""Like IAM's reads, these events are never counted."""
 
 
 class DamagedSummary(Exception):
@@ -68,7 +71,7 @@ class DamagedSummary(Exception):
 
 
 class Kind(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
-    """The operation and outcome of counted calls. Their `eventSource` is KMS, and their `eventType` is `AwsApiCall`."""
+    """The operation and outcome of counted calls. Their `eventType` is `AwsApiCall`."""
 
     event_name: str
     aws_region: str
@@ -79,6 +82,7 @@ class Kind(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
     """Whether the records are the resource owner's copies of another account's."""
     is_console: bool = False
     """Whether the user agent is the web console's."""
+    event_source: str = KMS
 
 
 class Principal(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):

@@ -69,8 +69,8 @@ class CallCounts:
             self.flush()
 
     def _counters_of(self, day: date, kind: Kind) -> _ByKey:
-        """Returns the counters for such calls. They are discarded if the calls are another account's."""
-        if kind.is_copy or kind.caller_account_id != self._account:
+        """Returns the counters for such calls. They are discarded unless the calls are this account's, to KMS."""
+        if kind.event_source != KMS or kind.is_copy or kind.caller_account_id != self._account:
             return defaultdict(int)
         operation = NO_OPERATION if kind.error_code == UNKNOWN_OPERATION else kind.event_name
         return self._counters.setdefault((_month(day), kind.aws_region, operation, kind.error_code), defaultdict(int))

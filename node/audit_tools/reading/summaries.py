@@ -19,7 +19,7 @@ from msgspec.structs import astuple
 
 from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
-from keycluster.node.audit.cloudtrail import KMS, event_at, uuid_text
+from keycluster.node.audit.cloudtrail import event_at, uuid_text
 from keycluster.node.audit.summaries import builder, layout
 from keycluster.node.audit.summaries.builder import DAY_S, FileSummaryBuilder
 from keycluster.node.audit.summaries.content import (
@@ -147,7 +147,7 @@ class Summary:
             event_id=uuid_text(event_at(incarnation, kind.recipient_account_id, number)),
             event_time=datetime.fromtimestamp(reads.last[row], UTC),
             event_name=kind.event_name,
-            event_source=KMS,
+            event_source=kind.event_source,
             aws_region=kind.aws_region,
             recipient_account_id=kind.recipient_account_id,
             user_agent=CONSOLE_USER_AGENT if kind.is_console else None,

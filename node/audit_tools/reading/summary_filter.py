@@ -5,7 +5,7 @@ from typing import Final
 
 from keycluster.node.audit.summaries.content import EVENT_SECTIONS, Section
 from keycluster.node.audit_tools.reading.attributes import RESOURCE_NAME
-from keycluster.node.audit_tools.reading.catalogue import title_of
+from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.filters import caller_named, short_name
 from keycluster.node.audit_tools.reading.query import Query, QueryFilter
@@ -115,4 +115,5 @@ def _sections_for(query: Query) -> frozenset[Section]:
 def _sections_of(operation: str) -> tuple[Section, ...]:
     if section := EVENT_SECTIONS.get(title_of(operation)):
         return (section,)
-    return (Section.SESSIONS,) if operation.startswith("sts:") else (Section.READS, Section.OTHERS)
+    is_session = operation.startswith("sts:") and operation in WRITES
+    return (Section.SESSIONS,) if is_session else (Section.READS, Section.OTHERS)

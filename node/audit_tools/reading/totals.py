@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT, EventCount
-from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.summaries.builder import DAY_S
 from keycluster.node.audit.summaries.content import Kind, Section
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_role
@@ -114,7 +113,7 @@ def _example_of(kind: Kind) -> Event:
         event_id="",
         event_time=DATED,
         event_name=kind.event_name,
-        event_source=KMS,
+        event_source=kind.event_source,
         recipient_account_id=kind.recipient_account_id,
         user_agent=CONSOLE_USER_AGENT if kind.is_console else None,
         error_code=kind.error_code,

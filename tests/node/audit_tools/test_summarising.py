@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 from keycluster.cli.main import main
 from keycluster.cluster.environment import Bucket, LookupLimits
+from keycluster.cluster.schema import operations
+from keycluster.cluster.schema.audit.iam_fields import RESOURCE_FIELDS
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import encode_frame
@@ -32,8 +34,10 @@ from keycluster.node.audit_tools.reading import files as trail_files
 from keycluster.node.audit_tools.reading import parts
 from keycluster.node.audit_tools.reading.events import SeenEvents, decode_events
 from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files, read_parts
+from keycluster.node.audit_tools.reading.query import Query
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.summaries import SummaryReader
+from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
 from keycluster.node.audit_tools.summarising import Silent, Written
 from keycluster.node.system.helper_process import open_helper
 from tests.support.node.audit_tools.summaries import summarise
@@ -63,7 +67,11 @@ def pack(records, node="n1", segment=1):
 
 
 def deliver(root, first, last, node="n1"):
-    for file in pack(map(record, range(first, last + 1)), node, first).files:
+    store(root, pack(map(record, range(first, last + 1)), node, first))
+
+
+def store(root, packed):
+    for file in packed.files:
         (root / file.name).parent.mkdir(parents=True, exist_ok=True)
         (root / file.name).write_bytes(file.content)
 
@@ -135,6 +143,26 @@ def test_a_merged_day_is_one_object_with_a_row_for_each_role_key_and_operation(t
         assert (last.event_id, last.event_time) == (row.event.event_id, row.event.event_time)
     header, *_ = map(json.loads, gzip.decompress(paths(trail, "days-1")[0].read_bytes()).splitlines())
     assert header["chains"] == [["life of n1", ACCOUNT, 1, 60]]
+
+
+def test_each_operation_is_where_a_search_looks_and_polling_is_only_counted():
+    counted = set()
+    for name in (*operations.OPERATIONS, "LogIn", "RefusedRequests"):
+        (summary,) = pack([replace(record(1), operation=name, resource="")]).summaries
+        (section,) = decode_summary(summary.content)[1].keys() - {Section.MINUTES}
+        assert section in SummaryFilter(Query(operation=name)).sections, name
+        counted |= {name} if section == Section.READS else set()
+    assert {"Decrypt", "LogIn", "ListNodes", "NodeStatus", "sts:GetCallerIdentity", "LookupEvents"} <= counted
+    # A row has no IAM resources, so a search for one would miss such a call. A key policy's name is none.
+    others = counted - {"LogIn", "GetKeyPolicy"}
+    assert not [name for name in others if RESOURCE_FIELDS.keys() & operations.OPERATIONS[name].recorded]
+
+
+def test_counted_logins_are_not_billed(tmp_path, capsys):
+    store(tmp_path, pack([record(1), replace(record(2), operation="LogIn", resource="")]))
+    assert main(["audit", "usage", str(tmp_path), "--account", ACCOUNT, "--month", "2024-10", "--json"]) == 0
+    bill = capsys.readouterr().out
+    assert ("Decrypt" in bill, "LogIn" in bill) == (True, False)
 
 
 def flip_last_byte(path):
