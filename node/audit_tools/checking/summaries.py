@@ -8,6 +8,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from hashlib import sha256
 from typing import Final
 
@@ -20,7 +21,7 @@ from keycluster.node.audit.summaries.layout import base_name, folder_of
 from keycluster.node.audit_tools.checking.report import Finding
 from keycluster.node.audit_tools.reading.events import split_records
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, newest_in
-from keycluster.node.audit_tools.reading.sources import Source
+from keycluster.node.audit_tools.reading.sources import Source, Span
 from keycluster.node.audit_tools.reading.summaries import (
     UNUSABLE,
     StoredSummary,
@@ -33,6 +34,7 @@ from keycluster.node.audit_tools.reading.summaries import (
 from keycluster.node.audit_tools.summarising import Silent, merged
 
 CONTRADICTS: Final = "contradicts the records that it summarises: use --no-summaries until it is deleted"
+COVERS_MISSING: Final = "summarises a file that is missing"
 
 
 class SummaryCheck:
@@ -63,9 +65,13 @@ class SummaryCheck:
         self._findings.append(Finding(name, CONTRADICTS))
         return False
 
-    def finish(self) -> list[Finding]:
-        """Checks the day summaries all of whose log files were read, and returns all findings. Raises OSError."""
+    def finish(self, whole_from: datetime) -> list[Finding]:
+        """Checks the day summaries all of whose log files were read, and returns all findings. Raises OSError.
+
+        Files before `whole_from` may have expired.
+        """
         for files in by_folder(self._confirmed):
+            is_whole = files[0].newest.replace(hour=0, minute=0, second=0, microsecond=0) >= whole_from
             for name, stored in _day_summaries(files[0].source, folder_of(files[0].name)):
                 covered = [file for file in files if file.name in stored.names]
                 if len(covered) == len(stored.names):
@@ -74,6 +80,10 @@ class SummaryCheck:
                     ).finish()
                     if not _agrees(stored, *expected):
                         self._findings.append(Finding(name, CONTRADICTS))
+                # A search for an alias doesn't list old days (`lookup/link_index.py`), so it would use a forgery that
+                # escapes the comparison by naming a made-up file. The day is listed again, because files may be new.
+                elif is_whole and stored.names.difference(files[0].source.names([Span(folder_of(files[0].name))])):
+                    self._findings.append(Finding(name, COVERS_MISSING, is_damage=False))
         return self._findings
 
 

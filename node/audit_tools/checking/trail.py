@@ -222,8 +222,6 @@ class _Check:
         absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
         self.report.findings += self._unexcused(chain, absent)
         self._read_logs(chain, named, summaries)
-        if summaries is not None:
-            self.report.findings += summaries.finish()
 
     def _unexcused(self, chain: _Chain, absent: Iterable[Finding]) -> list[Finding]:
         """Drops the findings about files that retention has removed, or that predate the checked period."""
@@ -255,6 +253,8 @@ class _Check:
         if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
             pieces = list(extended(pieces, self._pieces_before_period(chain)))
         self.report.findings += breaks_in(pieces, is_whole=whole_from == EARLIEST)
+        if summaries is not None:
+            self.report.findings += summaries.finish(whole_from)
 
     def _pieces_before_period(self, chain: _Chain) -> Iterator[ChainSegment]:
         """Reads the files dated just before the checked period, and at least the last `EARLIER_FILES`.

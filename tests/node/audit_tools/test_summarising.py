@@ -28,7 +28,7 @@ from keycluster.node.audit.summaries.content import Section, compressed_line, de
 from keycluster.node.audit.summaries.positions import ChainRange, Positions
 from keycluster.node.audit_tools import summarising
 from keycluster.node.audit_tools.checking.files import TrailFiles
-from keycluster.node.audit_tools.checking.summaries import CONTRADICTS
+from keycluster.node.audit_tools.checking.summaries import CONTRADICTS, COVERS_MISSING
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading import files as trail_files
 from keycluster.node.audit_tools.reading import parts
@@ -126,9 +126,9 @@ def objects_read(root, period=ALWAYS):
     return source.kinds
 
 
-def contradictions(root):
-    report = check_trail(TrailFiles([DirectorySource(root)]), keys={}, checks_summaries=True)
-    return [root / finding.file for finding in report.findings if finding.problem == CONTRADICTS]
+def contradictions(root, problem=CONTRADICTS, since=None):
+    report = check_trail(TrailFiles([DirectorySource(root)]), keys={}, since=since, checks_summaries=True)
+    return [root / finding.file for finding in report.findings if finding.problem == problem]
 
 
 def test_a_merged_day_is_one_object_with_a_row_for_each_role_key_and_operation(trail):
@@ -256,6 +256,17 @@ def test_verification_names_a_forged_summary(trail, kind, forgery):
     path = paths(trail, kind)[0]
     path.write_bytes(encode_summary(*FORGERIES[forgery](*decode_summary(path.read_bytes()))))
     assert contradictions(trail) == [path]
+
+
+def test_a_made_up_file_does_not_exempt_a_summary_from_verification(trail):
+    summarise(trail)
+    (path,) = paths(trail, "days-1")
+    header, sections = decode_summary(path.read_bytes())
+    path.write_bytes(
+        encode_summary(replace(header, files=[*header.files, replace(header.files[0], name="x")]), sections)
+    )
+    assert contradictions(trail, COVERS_MISSING) == [path]
+    assert contradictions(trail, COVERS_MISSING, since=datetime.fromtimestamp(DAY * DAY_S + 900, UTC)) == []
 
 
 def test_verification_follows_a_forgery_into_the_merge_and_ignores_compression(trail, capsys):
