@@ -11,7 +11,8 @@
 - `links`: extends a search to an access key's sessions, an alias's keys and a user's other names
 - `requests`, `callers`: the request and the results of a search, in the API's types
 - `restores`: the writes that a restore undid
-- `usage`: counts an account's calls and key-hours for a month; `lifecycles` computes the key-hours
+- `usage`: counts an account's calls and key-hours for a month, from the days that `account_days` lists
+- `call_counts`: the calls; `key_records`, `inventories`, `lifecycles`: the key-hours
 - `scratch`: collections that spill to disk
 - `prices`: turns usage into a bill
 

@@ -224,7 +224,9 @@ class KeyHistory:
         events = known_after(restores, count, self.events)
         if listing := self.listings.get(count):
             return _around(*listing, events)
-        if count in self.listings and self.is_listed:  # A restore has lost the key, or brought it back.
+        if count in self.listings:
+            # The inventory lacks the key, so it was created later or deleted earlier. Other records that name it prove
+            # nothing: they may be from before a restore that lost it, or from after one that brought it back.
             return [life for life in _split(events) if life.created is not None or life.has_ended]
         return [life for life in _split(events) if life.created is not None or self.created is None]
 

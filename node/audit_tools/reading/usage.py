@@ -16,6 +16,7 @@ import apsw
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit.summaries.content import Section
+from keycluster.node.audit_tools.reading.account_days import AccountDays, regions_of
 from keycluster.node.audit_tools.reading.call_counts import CallCounts
 from keycluster.node.audit_tools.reading.events import Event, decode_events
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, Period, Reporter, TrailFile, batched, read_parts
@@ -26,7 +27,6 @@ from keycluster.node.audit_tools.reading.restores import Restore, restore_of
 from keycluster.node.audit_tools.reading.scratch import ScratchSeenEvents, SortedTable, open_scratch
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader
-from keycluster.node.audit_tools.reading.trail_days import TrailDays, regions_of
 
 LATER_DAYS: Final = 8
 """The days after a month are read this many at a time, because deciding whether to go on examines every key."""
@@ -181,8 +181,8 @@ class _RegionReader:
         self._trail = trail
         self._region = region
         self._seen = ScratchSeenEvents(scratch, f"calls in {region}")
-        self._own = TrailDays(trail.sources, trail.account, region)
-        self._regions = TrailDays(trail.sources, REGION_ACCOUNT, region)
+        self._own = AccountDays(trail.sources, trail.account, region)
+        self._regions = AccountDays(trail.sources, REGION_ACCOUNT, region)
         self._reader = partial(SummaryReader, reporter=trail.reporter, uses_stored=trail.uses_summaries)
         self.keys = KeyRecords(trail.account, region, scratch, self._read_inventory)
         firsts = (files[0].newest for day in sorted(self._own.days) for files in self._own.files([day]))
@@ -233,7 +233,7 @@ class _RegionReader:
             elif found in inventory.files:
                 yield from (key for _, keys in read_parts([found], inventory.decode, reporter) for key in keys)
 
-    def _files(self, trail: TrailDays, days: Sequence[date]) -> Iterator[TrailFile]:
+    def _files(self, trail: AccountDays, days: Sequence[date]) -> Iterator[TrailFile]:
         for done, files in enumerate(trail.files(days)):
             self._trail.expects(len(files) * (len(days) - done))
             yield from files

@@ -5,8 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster import features
+from keycluster.cluster.schema.keys.records import KeyConfig, MultiRegion, key_row
+from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.types import SECOND
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.key_inventory import AFTER_START_S, KEYS_PER_PART, LOOK_EVERY_S, InventoryRecorder
 from keycluster.node.audit.recorder import AuditRecorder
@@ -65,6 +69,25 @@ async def test_many_keys_take_several_parts_and_an_account_without_keys_one():
     assert [(part["part"], part.get("parts")) for part in leader.parts()] == [(1, None), (2, 2)]
     assert [key["keyId"] for part in leader.parts() for key in part["keys"]] == sorted(keys)
     assert [(part["parts"], part["keys"]) for part in leader.parts(OTHER_ACCOUNT)] == [(1, [])]
+
+
+async def test_it_omits_managed_keys_and_the_rotations_that_a_replica_has_no_record_of():
+    leader = Leader()
+    machine = leader.machine
+    for _ in range(3):
+        machine.pass_time(DAY_S)
+        leader.ask("RotateKeyOnDemand", key_id=leader.key)
+    *earlier, recorded, newest = machine.key(leader.key).backing_keys
+    replica = replace(
+        machine.key(leader.key),
+        created=recorded.created - SECOND,
+        backing_keys=(*earlier, recorded, replace(newest, held=True)),
+        multi_region=MultiRegion("here", b"", KeyConfig("there", ("here", "there")), created_index=9),
+    )
+    for key in (replica, replace(machine.create_key(), aliases=("alias/aws/s3",))):
+        store(machine.state, Table.KEYS, key_row(key.key_id), key)
+    await leader.recorder.look()
+    assert [key["rotated"] for key in leader.parts()[0]["keys"]] == [[recorded.created // SECOND]]
 
 
 async def test_an_account_with_a_full_share_of_the_spool_holds_up_no_other():

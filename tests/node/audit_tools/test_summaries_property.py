@@ -65,12 +65,17 @@ def keys_of(event):
     return [resource["ARN"].rpartition("/")[2] for resource in event.get("resources", ())]
 
 
+def operation_of(event):
+    return f"sts:{event['eventName']}" if event["eventSource"].startswith("sts.") else event["eventName"]
+
+
 def expected_bill(world, events, account, month):
     begin, end = int(month.begin.timestamp()), int(month.end.timestamp())
     calls, refused, hours = Counter(), Counter(), Counter()
     for event in events:
         is_own_call = event["eventType"] == "AwsApiCall" and event["userIdentity"]["accountId"] == account
-        if is_own_call and begin <= event["second"] < end:
+        is_billed = event["eventSource"] == "kms.amazonaws.com" or event["eventName"] == "RefusedRequests"
+        if is_own_call and is_billed and begin <= event["second"] < end:
             name = [*keys_of(event), ""][0], event["eventName"]
             calls[name] += event["calls"]
             refused[name] += event["calls"] * ("errorCode" in event)
@@ -155,7 +160,7 @@ def expected_callers(events):
         groups.setdefault((name, *(f"web-identity/{one['userName']}" for one in origin)), []).append(event)
     return {
         name: (
-            sum((Counter({event["eventName"]: event["calls"]}) for event in group), Counter()),
+            sum((Counter({operation_of(event): event["calls"]}) for event in group), Counter()),
             sum(event["calls"] for event in group if "errorCode" in event),
             min(event["second"] for event in group),
             max(event["second"] for event in group),

@@ -188,6 +188,9 @@ class EventfulTrail:
         error = AccessDeniedException("denied") if draw.random() < 0.2 else None
         answer = CallResult(1, operation, caller, None, error, request, details=CallDetails({arn: BOTH}))
         node.trail.note(answer, caller, RequestOrigin("192.0.2.1"), draw.randbytes(16).hex())
+        if draw.random() < 0.2:  # These reads aren't billed.
+            other = CallResult(1, draw.choice(("LogIn", "ListNodes", "sts:GetCallerIdentity")), caller, None, None)
+            node.trail.note(other, caller, RequestOrigin("192.0.2.1"), "")
         if error is not None and draw.random() < 0.3:
             node.trail.note_refusals(account, "192.0.2.1", "ThrottlingException", draw.randrange(2, 90))
             node.knows_time = False

@@ -16,7 +16,7 @@ def regions_of(sources: Sequence[Source], account: str) -> list[str]:
     return sorted({span.prefix.split("/")[-2] for span in spans})
 
 
-class TrailDays:
+class AccountDays:
     """One account's dated files in one region, from all sources. The constructor and `files` raise OSError."""
 
     def __init__(self, sources: Sequence[Source], account: str, region: str) -> None:
