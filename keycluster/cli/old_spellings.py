@@ -124,6 +124,7 @@ ADDED_IN_0_6: Final = {"audit query": ("--by-role", "--no-summaries"), "audit us
 
 NEW_COMMANDS: Final = frozenset(
     {
+        "audit summarise",
         "key accept-single-copy",
         "key take-back",
         "node list-tokens",
