@@ -20,7 +20,7 @@ from msgspec.structs import astuple
 from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.audit.cloudtrail import event_at, uuid_text
-from keycluster.node.audit.summaries import builder, layout
+from keycluster.node.audit.summaries import layout
 from keycluster.node.audit.summaries.builder import DAY_S, FileSummaryBuilder
 from keycluster.node.audit.summaries.content import (
     COUNTED,
@@ -56,6 +56,8 @@ from keycluster.node.audit_tools.reading.sources import Source, SourceFailed, Sp
 
 T = TypeVar("T")
 
+SCAN_MEMORY_MAX: Final = 2 << 20
+"""A scan yields a summary whenever its builder takes this much, because the smallest helper has little to spare."""
 UNUSABLE: Final = (DamagedSummary, OSError, SourceFailed)
 """The errors of a summary that can't be read. Credentials may allow reading only `AWSLogs/`, so none is fatal."""
 
@@ -292,7 +294,7 @@ class SummaryReader:
         """Yields one summary of a file's parts, or several if one would be too large. Raises `DamagedFile`."""
         building = self._begin(file)
         for part in parts:
-            if building.memory > builder.FILE_MEMORY_MAX:
+            if building.memory > SCAN_MEMORY_MAX:
                 yield self._finish(file, building)
                 building = self._begin(file)
             if self._prefilter is None or self._prefilter.search(part) or not is_plain(part):

@@ -31,7 +31,7 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.summaries import CONTRADICTS, COVERS_MISSING
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading import files as trail_files
-from keycluster.node.audit_tools.reading import parts
+from keycluster.node.audit_tools.reading import parts, summaries
 from keycluster.node.audit_tools.reading.events import SeenEvents, decode_events
 from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files, read_parts
 from keycluster.node.audit_tools.reading.query import Query
@@ -214,6 +214,7 @@ def test_files_beyond_the_memory_limits_are_still_counted(trail, monkeypatch):
     assert contradictions(trail) == []
     shutil.rmtree(trail / "Summaries")
     monkeypatch.setattr(builder, "FILE_MEMORY_MAX", 1)
+    monkeypatch.setattr(summaries, "SCAN_MEMORY_MAX", 1)
     for module, limit in ((parts, "WHOLE_BYTES_MAX"), (parts, "PART_BYTES"), (trail_files, "BLOCK_BYTES_MAX")):
         monkeypatch.setattr(module, limit, 4_000)
     assert objects_read(trail) == {"CloudTrail": 3}
