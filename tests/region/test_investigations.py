@@ -66,7 +66,7 @@ async def a_round(tenants, region, random, paused):
     calls.append(Call(chains[0], await tenants.decrypt(chains[0], paused and paused.id), time.time()))
 
     async def names_paused_node():
-        return f"node {paused.id} " in (await search(tenants)).completeness
+        return (await search(tenants)).last.slowest_node == paused.id
 
     try:
         if paused:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from keycluster.node.audit_tools.reading.events import Time, is_plain, split_records
-from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, TrailFile
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 
 CACHE_BYTES_MAX: Final = 256 << 20
 """Enough for the files of four full spool segments."""
@@ -75,5 +75,5 @@ def split_by_second(file: TrailFile, content: bytes) -> SplitFile:
         by_time[record.time].append(text)
     for moment, texts in by_time.items():
         # Pages rely on no record being later than its file's name says.
-        by_second[int((moment if DATED <= moment <= file.newest else file.newest).timestamp())] += texts
+        by_second[int(min(file.time_of(moment), file.newest).timestamp())] += texts
     return SplitFile(by_second, is_plain(content), len(content))

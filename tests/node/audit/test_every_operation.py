@@ -3,6 +3,7 @@
 import json
 import re
 from base64 import b64encode
+from datetime import datetime
 from typing import Any
 from uuid import uuid4
 
@@ -16,10 +17,15 @@ from keycluster.cluster.schema.operation import Plane, Service, iam_operation
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit_tools.reading.events import Parameters, decode_event
+from keycluster.node.audit_tools.reading.files import TrailFile
+from keycluster.node.audit_tools.reading.iam_resources import iam_resources
 from keycluster.node.audit_tools.reading.query import Query, QueryFilter
 from keycluster.node.audit_tools.reading.requests import describe
+from keycluster.node.audit_tools.reading.summaries import SummaryReader
+from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
 from tests.support.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
+from tests.support.node.audit_tools.reading.delivered import Heard
 
 IAM_FIELD = re.compile(r"(New)?(User|Group|Role|Policy|InstanceProfile)Name|\w+Arn|PermissionsBoundary|AccessKeyId")
 DENIED = "AccessDeniedException"
@@ -176,6 +182,18 @@ def check_iam_resources(name: str, prepared: Prepared, call: Call) -> None:
                 wanted = QueryFilter(Query(attributes=(("ResourceName", value),)))
                 assert wanted.matches_at_any_time(event), value
                 assert wanted.may_match(json.dumps(record).encode()), value
+                assert is_found_in_summary(record, Query(attributes=(("ResourceName", value),))), value
+        assert is_found_in_summary(record, Query(operation=event.operation, key=event.key))
+        for resource in iam_resources(event):
+            assert not resource.arn or is_found_in_summary(record, Query(resource=resource.arn)), resource
+
+
+def is_found_in_summary(record: dict, query: Query) -> bool:
+    """Whether the sections that a search reads have the record, kept or counted."""
+    time, wanted = datetime.fromisoformat(record["eventTime"]), SummaryFilter(query)
+    file = TrailFile(None, f"{'0' * 12}_CloudTrail_r_{time:%Y%m%dT%H%M}Z_a.json.gz", time)
+    [summary] = SummaryReader(wanted.sections, Heard()).summarise(file, [json.dumps({"Records": [record]}).encode()])
+    return any(wanted.rows(summary)) or bool(summary.kept)
 
 
 def test_an_iam_operation_cannot_be_declared_without_its_resources() -> None:
