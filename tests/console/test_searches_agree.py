@@ -147,5 +147,7 @@ def test_usage_through_the_api_equals_that_of_the_files(busy, capsys):
     of_files = json.loads(run(capsys, "audit", "usage", directory, "--account", account.id, "--json"))
     of_region = json.loads(run(capsys, "audit", "usage", "--dir", directory, "--json"))
     assert of_files["calls"]
+    scanned = json.loads(run(capsys, "audit", "usage", "--dir", directory, "--no-summaries", "--json"))
+    assert scanned | {"remarks": []} == of_files | {"remarks": []}
     assert of_region | {"remarks": []} == of_files | {"remarks": []}
     assert main(["audit", "usage", "--dir", str(directory), "--account", account.guest]) == 2

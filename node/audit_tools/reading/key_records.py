@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter, itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import apsw
 
@@ -25,8 +25,13 @@ from keycluster.node.audit_tools.reading.scratch import ScratchSeenEvents, Sorte
 KEY_EVENTS: Final = EVENTS | {REPLAY, INVENTORY}
 """The names of the records that `KeyRecords.add` needs."""
 
-_Listing = tuple[int, ListedKey, Position]
-"""A number of restores, and a key's entry in the inventory for the time after them."""
+
+class _Listing(NamedTuple):
+    """A key's entry in the inventory for the time after a number of restores."""
+
+    restores: int
+    key: ListedKey
+    position: Position
 
 
 class _SeenInAnyOrder(ScratchSeenEvents):
@@ -103,7 +108,7 @@ class KeyRecords:
         inventories = {count: one for count, one in self._nearest(month).items() if one is not None}
         start = self.start(month)
         written = ((key_id_of(one.key), one) for one in self._writes if start is None or one.write_time >= start)
-        listed = ((one[1].key_id, one) for one in self._listings(inventories))
+        listed = ((one.key.key_id, one) for one in self._listings(inventories))
         facts: Iterable[tuple[str, bool | Event | _Listing]] = heapq.merge(used, written, listed, key=itemgetter(0))
         for key_id, group in groupby(facts, itemgetter(0)):
             events, seems_managed = [], is_managed(key_id)
@@ -111,8 +116,8 @@ class KeyRecords:
             for _, fact in group:
                 if isinstance(fact, Event):
                     events.append(fact)
-                elif isinstance(fact, tuple):
-                    listings[fact[0]] = fact[1:]
+                elif isinstance(fact, _Listing):
+                    listings[fact.restores] = fact.key, fact.position
                 else:
                     seems_managed |= fact
             history = KeyHistory(events, listings)
@@ -127,10 +132,10 @@ class KeyRecords:
 
     def _listings(self, inventories: dict[int, Inventory]) -> Iterable[_Listing]:
         if self._listed[0] != inventories:
-            table: SortedTable[_Listing] = SortedTable(self._scratch, f"listed in {self._region}", _Listing)
+            table = SortedTable(self._scratch, f"listed in {self._region}", _Listing)
             for count, inventory in inventories.items():
                 for key, position in self._read_inventory(inventory):
-                    table.add((count, key, position), (key.key_id, 0))
+                    table.add(_Listing(count, key, position), (key.key_id, 0))
             self._listed = inventories, table
         return self._listed[1]
 
