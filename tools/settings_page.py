@@ -69,6 +69,7 @@ _SMALLEST: Final = {
         link = {listen = "127.0.0.1:1"}
         kmip = {advertised = "127.0.0.1:2"}
         metrics = {}
+        device = {module = "m", token = "t", pin_file = "p"}
     """,
 }
 """Minimal configuration files, with only the required settings."""

@@ -22,7 +22,6 @@ active_keys_of = ["vcenter"]
 """
 
 import json
-import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +32,7 @@ from msgspec import UNSET, Struct, UnsetType
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.settings.device import DeviceConfig, DeviceTable, checked_device, device_lines
 from keycluster.node.settings.listeners import (
     METRICS_CONNECTIONS_MAX,
     ListenerConfig,
@@ -41,7 +41,7 @@ from keycluster.node.settings.listeners import (
     checked_listener,
     checked_metrics,
 )
-from keycluster.node.settings.seals import SealConfig, SealTable, checked_seal, seal_lines
+from keycluster.node.settings.seals import VARIABLE, SealConfig, SealTable, checked_seal, seal_lines
 from keycluster.node.settings.toml_file import ConfigError, read_toml, refuse_unknown_names, toml_line
 from keycluster.node.settings.values import NAME, NAME_TEXT, check_name, checked_path, one_of
 
@@ -57,7 +57,6 @@ LOG_BYTES_DEFAULT: Final = 4 << 30
 LOG_BYTES_MIN: Final = 1 << 20
 LOG_BYTES_LIMIT: Final = 1 << 50
 CUT_OFF_SECONDS_MIN, CUT_OFF_SECONDS_MAX = 10, 30 * 86_400
-VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}", re.ASCII)
 LABEL_BYTES_MAX: Final = 32
 """Maximum length of a PKCS #11 token's label."""
 
@@ -94,10 +93,11 @@ class HsmConfig:
     """The monitoring port, or None if it is disabled."""
     cut_off_seconds: int = 0
     """Maximum time that this node serves while it is cut off from the other members. 0 means no limit."""
+    device: DeviceConfig | None = None
 
 
 class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The device that holds the keys."""
+    """The token that holds the keys."""
 
     kind: str
     """`"pkcs11"`, or `"software"` for sealed files in the data directory. It can't be changed later."""
@@ -152,6 +152,7 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     token: _Token
     link: ListenerTable
     """The listener for the other members, the officer, and the regions that use the keys."""
+    device: DeviceTable | UnsetType = UNSET
     kmip: _Kmip | UnsetType = UNSET
     metrics: _Metrics | UnsetType = UNSET
     limits: _Limits = msgspec.field(default_factory=_Limits)
@@ -159,7 +160,7 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
 
 HSM_TABLES: Final[dict[str, type[Struct]]] = {
     "": _File, "seal": SealTable, "token": _Token, "link": ListenerTable, "kmip": _Kmip, "metrics": _Metrics,
-    "limits": _Limits,
+    "device": DeviceTable, "limits": _Limits,
 }  # fmt: skip
 
 
@@ -199,6 +200,8 @@ def write_hsm_config(config: HsmConfig) -> str:
         lines.append(toml_line("module", str(config.token.module)))
     if config.token.variables:
         lines += ["\n[token.variables]\n", *(toml_line(name, value) for name, value in config.token.variables)]
+    if config.device is not None:
+        lines += device_lines(config.device)
     for name, server in (("link", config.link), ("kmip", config.kmip)):
         if server is not None:
             lines += [f"\n[{name}]\n", toml_line("listen", server.listen), toml_line("advertised", server.advertised)]
@@ -233,6 +236,9 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
         kmip = checked_listener("kmip", file.kmip, tls=True, connections_default=KMIP_CONNECTIONS_MAX)
     seal, token = checked_seal(file.seal, folder, data), _token(file.token, file.node, folder)
     refuse_own_token(seal, token)
+    device = None if isinstance(file.device, UnsetType) else checked_device(file.device, folder, data)
+    if device is not None and token.kind is not TokenKind.SOFTWARE:
+        raise ConfigError('device: only a member with token.kind = "software" can have a device')
     return HsmConfig(
         node=NodeId(file.node),
         az=file.az,
@@ -246,6 +252,7 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
         log_bytes=limits.log_bytes,
         metrics=_metrics(file.metrics),
         cut_off_seconds=limits.cut_off_seconds,
+        device=device,
     )
 
 

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Disk
+from keycluster.node.seals.pin_guard import PinGuard
 from keycluster.node.seals.programs import RESPONSE_BYTES_MAX, HelperRequest, HelperResponse, PinRejected, call_helper
 from keycluster.node.seals.sealing import SealError
 from keycluster.node.settings.seals import SealConfig, SealKind, is_in_keycluster, key_region, sealing_regions
@@ -30,10 +31,7 @@ class SealOwner:
     node: str
     data: Path
     disk: Disk
-    rejected_pins: set[bytes] = field(default_factory=set, compare=False)
-    """The versions of rejected PIN files, in case the disk can't store them."""
-    pins_in_doubt: set[bytes] = field(default_factory=set, compare=False)
-    """The versions of PIN files with which an attempt has timed out, and none has succeeded since."""
+    pin_guards: dict[SealConfig, PinGuard] = field(default_factory=dict, compare=False)
 
 
 def encrypt_secret(seal: SealConfig, owner: SealOwner, secret: bytes) -> HelperResponse:
@@ -79,7 +77,7 @@ def rejected_pin_file(seal: SealConfig, data: Path) -> Path:
 
 def is_pin_rejected(seal: SealConfig, data: Path, disk: Disk) -> bool:
     """Whether the token has rejected the PIN, and the PIN file hasn't been written since. Raises `SealError`."""
-    return disk.read(rejected_pin_file(seal, data)) == _pin_version(seal)
+    return _pin_guard(seal, data, disk).is_rejected()
 
 
 def _call(
@@ -131,35 +129,20 @@ def aws_variables(seal: SealConfig, environment: Mapping[str, str]) -> dict[str,
 
 
 def _call_token(seal: SealConfig, owner: SealOwner, request: HelperRequest) -> HelperResponse:
-    """Tries a PIN file at most once if its PIN is wrong, because tokens lock after a few failed logins.
-
-    The rejection is recorded on disk, so that restarts and `seal test` don't try it again either.
-    """
-    version, record = _pin_version(seal), rejected_pin_file(seal, owner.data)
-    message = f"token {seal.token!r} rejected the PIN, which isn't tried again until {seal.pin_file} is rewritten"
-    if version in owner.rejected_pins or owner.disk.read(record) == version:
-        raise PinRejected(message)
+    guard = owner.pin_guards.setdefault(seal, _pin_guard(seal, owner.data, owner.disk))
+    request = msgspec.structs.replace(request, is_pin_in_doubt=guard.begin())
     try:
-        response = call_helper(seal, msgspec.structs.replace(request, is_pin_in_doubt=version in owner.pins_in_doubt))
+        response = call_helper(seal, request)
     except PinRejected:
-        owner.rejected_pins.add(version)
-        try:
-            owner.disk.replace(record, version)
-        except OSError:
-            raise SealError(f"token {seal.token!r} rejected the PIN in {seal.pin_file}") from None
-        raise PinRejected(message) from None
+        raise guard.rejected() from None
     except SealError as error:
         if isinstance(error.__cause__, TimeoutError):
-            owner.pins_in_doubt.add(version)
+            guard.interrupted()
         raise
-    owner.pins_in_doubt.discard(version)
+    guard.accepted()
     return response
 
 
-def _pin_version(seal: SealConfig) -> bytes:
-    """Identifies the PIN file's content without revealing anything about it. A hash could be brute-forced."""
-    try:
-        found = os.stat(str(seal.pin_file))
-    except OSError as error:
-        raise SealError(f"{seal.pin_file}: the PIN file can't be read: {error.strerror}") from None
-    return f"{seal.token} {found.st_ino} {found.st_mtime_ns}\n".encode()
+def _pin_guard(seal: SealConfig, data: Path, disk: Disk) -> PinGuard:
+    assert seal.pin_file is not None
+    return PinGuard(seal.token, seal.pin_file, rejected_pin_file(seal, data), disk)

@@ -24,7 +24,7 @@ CREDENTIALS_VARIABLE: Final = "CREDENTIALS_DIRECTORY"
 """Names the directory with the credentials that systemd loaded for a service."""
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}", re.ASCII)
-_VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}", re.ASCII)
+VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}", re.ASCII)
 _SECRET_VARIABLES: Final = frozenset({"AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"})
 _KEY_ARN: Final = re.compile(r"arn:[^:]+:kms:([^:]+):")
 _AWS_DOMAINS: Final = (".amazonaws.com", ".amazonaws.com.cn", ".api.aws")
@@ -217,7 +217,7 @@ def _check_common(seal: SealConfig, data: Path) -> None:
     if not 1 <= seal.timeout_seconds <= TIMEOUT_SECONDS_MAX:
         raise SealSettingError(f"seal.timeout_seconds: must be 1 to {TIMEOUT_SECONDS_MAX}, not {seal.timeout_seconds}")
     for name, value in seal.variables:
-        if not _VARIABLE.fullmatch(name) or "\0" in value:
+        if not VARIABLE.fullmatch(name) or "\0" in value:
             raise SealSettingError(f"seal.variables: {name[:100]!r} isn't a valid environment variable")
         if name in _SECRET_VARIABLES:
             raise SealSettingError(f"seal.variables: {name} is a secret; set AWS_SHARED_CREDENTIALS_FILE instead")

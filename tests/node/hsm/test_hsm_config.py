@@ -77,6 +77,30 @@ def test_what_cannot_work_is_refused_with_its_place(old: str, new: str, refusal:
         parse(GOOD.replace(old, new))
 
 
+WITH_DEVICE = GOOD.replace('kind = "pkcs11"', 'kind = "software"\n[device]\ntoken = "t"\npin_file = "pin"')
+
+
+def test_a_device_is_written_as_it_was_read() -> None:
+    config = parse(WITH_DEVICE.replace("[device]", "[device]\ntimeout_seconds = 60\nallow_extractable = true"))
+    assert (config.device.pin_file, config.device.allow_extractable) == (FOLDER / "pin", True)
+    assert parse(write_hsm_config(config)) == config
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "refusal"),
+    [
+        ('"software"', '"pkcs11"\nmodule = "m.so"', "device: only a member with"),
+        ('"pin"', '"hsm-a/pin"', "device.pin_file: it is inside the data directory"),
+        ('"t"', f'"{"t" * 33}"', "device.token: .* 1 to 32 bytes"),
+        ("[device]", "[device]\ntimeout_seconds = 61", "must be 1 to 60"),
+        ("SOFTHSM2_CONF", '"A=B"', "device.variables"),
+    ],
+)
+def test_an_unusable_device_is_refused(old: str, new: str, refusal: str) -> None:
+    with pytest.raises(ConfigError, match=refusal):
+        parse(WITH_DEVICE.replace(old, new))
+
+
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"none\.toml: No such file"):
         load_hsm_config(tmp_path / "none.toml")

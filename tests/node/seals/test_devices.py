@@ -9,7 +9,10 @@ from dataclasses import replace
 import boto3
 import pytest
 import trio
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from keycluster.cluster.wire.pkcs11 import CKR
 from keycluster.node.config import load_config
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
@@ -20,6 +23,8 @@ from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.seals.source import owner_of
 from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.node.hsm.token import tokens
+from tests.support.node.hsm.token.devices import key_value, softhsm_device
+from tests.support.node.hsm.token.faults import Faults, build
 from tests.support.node.identity.seals import DISK, REGION, SECRETS, sealed_node, secrets_in, slow_name_server
 from tests.support.node.system.s3_server import moto_server, without_proxies
 
@@ -70,6 +75,31 @@ def test_a_token_opens_the_node_and_gets_each_wrong_pin_once(tmp_path, monkeypat
     usage, access = tokens.shown_keys(module, pin)["seal"]
     assert usage == "encrypt, decrypt"
     assert "never extractable" in access
+
+
+@pytest.mark.slow
+def test_a_token_seals_with_cbc_only_if_its_gcm_is_unusable(tmp_path):
+    faults = Faults(build(tmp_path), tmp_path / "faults")
+    device = faults.around(softhsm_device(tmp_path, "seal", "other"))
+    settings = {name: getattr(device, name) for name in ("module", "token", "pin_file", "variables")}
+    seal, owner = SealConfig(SealKind.PKCS11, key="seal", **settings), devices.SealOwner("", "a", tmp_path, DISK)
+    secret = os.urandom(32)
+
+    released = devices.encrypt_secret(seal, owner, secret).content
+    assert AESGCM(key_value("seal")).decrypt(released[:12], released[12:], b"keycluster/seal/pkcs11/1") == secret
+    faults.order("gcm", str(CKR.DEVICE_ERROR.value))
+    with pytest.raises(SealUnavailable, match="CKR_DEVICE_ERROR"):
+        devices.encrypt_secret(seal, owner, secret)
+
+    for function, code in (("gcm", CKR.MECHANISM_INVALID), ("C_Encrypt", CKR.BUFFER_TOO_SMALL)):
+        faults.order(function, str(code.value))
+        sealed = devices.encrypt_secret(seal, owner, secret).content
+        cbc = Cipher(algorithms.AES(key_value("seal")), modes.CBC(sealed[16:32])).decryptor()
+        assert sealed[:16] == b"keycluster/cbc/1"
+        assert AESGCM(cbc.update(sealed[32:64])).decrypt(bytes(12), sealed[64:], sealed[:64]) == secret
+    assert devices.decrypt_secret(seal, owner, sealed) == secret
+    with pytest.raises(SealUnavailable, match="isn't the one that sealed this node"):
+        devices.decrypt_secret(replace(seal, key="other"), owner, sealed)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ worker_pool.py the pool of worker processes that load the module: queue, batches
 messages.py    requests to the workers, and their responses
 worker.py      a worker's main loop; the modules below run in the worker
 seal_helper.py the process that encrypts and decrypts a node's on-disk secrets with a token's key
+user_session.py login, key lookup and AES-CBC, for that process and a device's worker (`../device/`)
 key_admin.py   generates and imports keys, and performs the security officer's operations
 key_user.py    encrypts and decrypts
 probe.py       tests which required features a module has; `probe_checks.py` is its part in the worker

@@ -198,13 +198,13 @@ def serve(questions: BinaryIO, answers: BinaryIO) -> None:
         answers.flush()
 
 
-def main() -> None:
+def main(loop: Callable[[BinaryIO, BinaryIO], None] = serve) -> None:
     harden()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches the node, which then stops this process.
     answers = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Some modules print to standard output.
     with suppress(BrokenPipeError):  # The node has exited.
-        serve(sys.stdin.buffer, os.fdopen(answers, "wb"))
+        loop(sys.stdin.buffer, os.fdopen(answers, "wb"))
     os._exit(0)  # Skips the module's exit handlers, which crash in some modules.
 
 

@@ -2,16 +2,18 @@
 
 import os
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import trio
 
 from keycluster.cluster.wire.pkcs11 import FUNCTIONS
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings
+from keycluster.node.settings.device import DeviceConfig
 from tests.support.node.hsm.token.tokens import settings, softhsm_or_skip
 
 SOURCE = Path(__file__).with_name("faulty_module.c")
-FAULTY = ("C_Login", "C_GenerateKey", "C_UnwrapKey", "C_Encrypt", "C_Decrypt")
+FAULTY = ("C_Login", "C_GenerateKey", "C_UnwrapKey", "C_EncryptInit", "C_Encrypt", "C_Decrypt")
 
 
 def build(folder: Path) -> Path:
@@ -34,6 +36,10 @@ class Faults:
     def settings(self, token: Path) -> ModuleSettings:
         variables = {"FAULTS": str(self._folder), "MODULE": softhsm_or_skip()}
         return settings(token, module=str(self._module), variables=variables)
+
+    def around(self, device: DeviceConfig) -> DeviceConfig:
+        variables = (("FAULTS", str(self._folder)), ("MODULE", str(device.module)), *device.variables)
+        return replace(device, module=self._module, variables=variables)
 
     def order(self, function: str, fault: str) -> None:
         """Makes the function's next call `hang`, `crash` or return an error number. Append `always` for every call."""

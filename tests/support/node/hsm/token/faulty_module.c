@@ -4,9 +4,12 @@
  *
  *     hang          the function tells its process's id through the pipe `hit`, and never returns
  *     crash         the process aborts
+ *     slow          the function takes 20 ms longer
+ *     garble        C_Decrypt succeeds with a wrong result, as with another key
  *     <number>      the function answers this code
  *
- * `ignored` with the number of an attribute orders that C_UnwrapKey leaves it out.
+ * `ignored` with the number of an attribute orders that C_UnwrapKey leaves it out. `gcm` orders a fault of
+ * C_EncryptInit with AES-GCM only.
  *
  * The first call takes the order, unless it ends with `always`. Calls are counted in `<function>.calls`, a byte each.
  */
@@ -17,6 +20,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
+
+#define GARBLE (~0UL)
 
 typedef unsigned long word;
 typedef word (*function)(word, word, word, word, word, word, word, word);
@@ -43,6 +48,8 @@ static word fault(const char *name) {
     fclose(file);
     if (!strstr(order, "always")) unlink(path);
     if (!strncmp(order, "crash", 5)) abort();
+    if (!strncmp(order, "slow", 4)) return usleep(20000);
+    if (!strncmp(order, "garble", 6)) return GARBLE;
     if (strncmp(order, "hang", 4)) return strtoul(order, NULL, 0);
     path_of(path, "hit", "");
     int hit = open(path, O_WRONLY);
@@ -61,7 +68,20 @@ static word fault(const char *name) {
 FAULTY(C_Login)
 FAULTY(C_GenerateKey)
 FAULTY(C_Encrypt)
-FAULTY(C_Decrypt)
+
+static word C_Decrypt(word session, word input, word length, word output, word output_length, word f, word g, word h) {
+    word order = fault("C_Decrypt");
+    if (order && order != GARBLE) return order;
+    word code = module->functions[INDEX_C_Decrypt](session, input, length, output, output_length, f, g, h);
+    if (order && output) *(char *)output ^= 1;
+    return code;
+}
+
+static word C_EncryptInit(word session, word mechanism, word key, word d, word e, word f, word g, word h) {
+    word code = *(word *)mechanism == 0x1087 ? fault("gcm") : 0;
+    if (code) return code;
+    return module->functions[INDEX_C_EncryptInit](session, mechanism, key, d, e, f, g, h);
+}
 
 static word C_UnwrapKey(word session, word mechanism, word under, word wrapped, word length, word template, word count,
                         word key) {
@@ -81,6 +101,7 @@ word C_GetFunctionList(void **answer) {
     list.functions[INDEX_C_Login] = C_Login;
     list.functions[INDEX_C_GenerateKey] = C_GenerateKey;
     list.functions[INDEX_C_UnwrapKey] = C_UnwrapKey;
+    list.functions[INDEX_C_EncryptInit] = C_EncryptInit;
     list.functions[INDEX_C_Encrypt] = C_Encrypt;
     list.functions[INDEX_C_Decrypt] = C_Decrypt;
     *answer = &list;

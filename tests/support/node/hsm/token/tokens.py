@@ -66,13 +66,18 @@ async def opened(*tokens: Token) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
+def opensc_variables(path: str) -> dict[str, str]:
+    """Returns the variables that find the pkcs11-tool of `make softhsm`, before the programs in `path`."""
+    libraries = ":".join(str(each.parent) for each in softhsm.UNPACKED.rglob("libopensc.so.*"))
+    return {"PATH": f"{softhsm.UNPACKED / 'usr/bin'}:{path}", "LD_LIBRARY_PATH": libraries}
+
+
 def pkcs11_tool(module: ModuleSettings, *arguments: str, pin: bytes) -> str | None:
     """Returns the output of OpenSC's pkcs11-tool, or None if the program or one of its libraries is missing."""
-    program = shutil.which("pkcs11-tool", path=f"{softhsm.UNPACKED / 'usr/bin'}:{os.environ['PATH']}")
+    variables = {**os.environ, **module.variables, **opensc_variables(os.environ["PATH"]), "PIN": pin.decode()}
+    program = shutil.which("pkcs11-tool", path=variables["PATH"])
     if program is None:
         return None
-    libraries = ":".join(str(path.parent) for path in softhsm.UNPACKED.rglob("libopensc.so.*"))
-    variables = {**os.environ, **module.variables, "LD_LIBRARY_PATH": libraries, "PIN": pin.decode()}
     call = [program, "--module", module.path, "--token-label", module.label, "--login", "--pin", "env:PIN", *arguments]
     done = subprocess.run(call, env=variables, capture_output=True, text=True, check=False, timeout=60)
     return None if done.returncode == 127 else done.stdout

@@ -1,0 +1,137 @@
+"""The child process that loads a device's module. Only this process reads the PIN."""
+
+import hashlib
+import os
+import signal
+import time
+from collections.abc import Sequence
+from typing import BinaryIO, Final
+
+import msgspec
+
+from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
+from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.hsm.token.device.messages import (
+    CHECK_BYTES,
+    Batch,
+    Call,
+    Failure,
+    Identify,
+    LogIn,
+    Result,
+)
+from keycluster.node.hsm.token.pkcs11.module import ModuleUnfit, Pkcs11Error
+from keycluster.node.hsm.token.pkcs11.user_session import PART_BYTES, SessionError, UserSession, WrongPin
+from keycluster.node.hsm.token.pkcs11.worker import main
+
+CHECK_IV: Final = bytes(range(AES_BLOCK_BYTES))
+CHECK_PLAINTEXT: Final = b"keycluster/device-key/check/0001"
+SLICE_S: Final = 0.25
+"""The time after which a batch's remaining calls are left out. Otherwise a slow device would look like a hung one."""
+_ERRORS: Final = (SessionError, ModuleUnfit, Pkcs11Error)
+
+
+class DeviceWorker:
+    _session: UserSession
+
+    def __init__(self) -> None:
+        self._handles: dict[str, Sequence[int]] = {}
+        self._batch_keys: dict[DeviceKey, tuple[int, bytes]] = {}
+        """The keys that this batch has used, each with its handle and its ciphertext of `CHECK_PLAINTEXT`."""
+
+    def run_batch(self, calls: Sequence[Call]) -> list[Result]:
+        """Tests each key before its first call by encrypting, and after the last call by decrypting.
+
+        A handle can come to name another key at any time, as when a module fails over to another appliance. With only
+        one test, a change in mid-batch would return ciphertexts that never decrypt.
+        """
+        self._batch_keys.clear()
+        results: list[Result] = []
+        deadline = time.monotonic() + SLICE_S
+        for call in calls:
+            try:
+                results.append(self._run(call))
+            except _ERRORS as error:
+                results.append(Failure(str(error), isinstance(error, WrongPin)))
+            if time.monotonic() > deadline:
+                break
+
+        try:
+            for key, (handle, ciphertext) in self._batch_keys.items():
+                if self._session.cbc(handle, CHECK_IV, ciphertext, encrypts=False) != CHECK_PLAINTEXT:
+                    return [Failure(f"key {key.label!r} changed while it was in use")] * len(results)
+        except _ERRORS as error:
+            return [Failure(str(error))] * len(results)
+        return results
+
+    def _run(self, call: Call) -> bytes:
+        if isinstance(call, LogIn):
+            self._session = UserSession(call.module, call.token, call.pin_file, is_pin_in_doubt=call.is_pin_in_doubt)
+            return self._session.model.encode()
+        if isinstance(call, Identify):
+            return self._identify(call)
+        if call.key not in self._batch_keys:
+            self._batch_keys[call.key] = self._find(call.key)
+        handle, _ = self._batch_keys[call.key]
+        result = self._session.cbc(handle, call.iv, call.content, encrypts=call.encrypts)
+        # A fault in this one call would pass the check value, and the caller may then discard its only plaintext.
+        if call.encrypts and self._session.cbc(handle, call.iv, result, encrypts=False) != call.content:
+            raise SessionError("the device didn't decrypt its own ciphertext")
+        return result
+
+    def _labelled(self, label: str) -> Sequence[int]:
+        if handles := self._session.find_keys(label):
+            return handles
+        raise SessionError(f"token {self._session.token!r} has no AES key labelled {label!r}")
+
+    def _find(self, key: DeviceKey) -> tuple[int, bytes]:
+        handles = self._handles.pop(key.label, None) or self._labelled(key.label)
+        for handle in handles:
+            ciphertext = self._session.cbc(handle, CHECK_IV, CHECK_PLAINTEXT, encrypts=True)
+            if _check_value(ciphertext) == key.check:
+                self._handles[key.label] = handles
+                return handle, ciphertext
+        raise SessionError(f"token {self._session.token!r} has another key under this label")
+
+    def _identify(self, call: Identify) -> bytes:
+        session, label = self._session, call.label
+        handle, *others = self._labelled(label)
+        if others:
+            raise SessionError(f"token {session.token!r} has {len(others) + 1} keys labelled {label!r}: relabel one")
+        if session.reveals(handle):
+            raise SessionError(f"key {label!r} can be read from the device: create a sensitive key")
+        if session.has_flag(handle, CKA.EXTRACTABLE) and not call.allow_extractable:
+            raise SessionError(
+                f"key {label!r} is extractable: create one that isn't, or set device.allow_extractable if the device "
+                "doesn't let this PIN wrap keys"
+            )
+
+        # Decrypting from the second block tests the chaining too, and so finds a module that ignores the IV.
+        plaintext = CHECK_PLAINTEXT + os.urandom(PART_BYTES)
+        ciphertext = session.cbc(handle, CHECK_IV, plaintext, encrypts=True)
+        first, rest = ciphertext[:AES_BLOCK_BYTES], ciphertext[AES_BLOCK_BYTES:]
+        if ciphertext == plaintext or session.cbc(handle, first, rest, encrypts=False) != plaintext[AES_BLOCK_BYTES:]:
+            raise SessionError(f"the device's AES-CBC gives wrong results with key {label!r}")
+        return _check_value(ciphertext[: len(CHECK_PLAINTEXT)])
+
+
+def _check_value(ciphertext: bytes) -> bytes:
+    return hashlib.sha256(ciphertext).digest()[:CHECK_BYTES]
+
+
+def serve(requests: BinaryIO, responses: BinaryIO) -> None:
+    worker, decoder = DeviceWorker(), msgspec.msgpack.Decoder(Batch)
+    while length := requests.read(LENGTH_BYTES):
+        batch = decoder.decode(requests.read(int.from_bytes(length, "big")))
+        # SIGALRM kills this process even if the module hangs and the member has already exited.
+        signal.setitimer(signal.ITIMER_REAL, batch.seconds)
+        results = worker.run_batch(batch.calls)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        responses.write(frame(msgspec.msgpack.encode(results)))
+        responses.flush()
+
+
+if __name__ == "__main__":
+    main(serve)

@@ -1,0 +1,65 @@
+"""Lets a wrong PIN be tried only once, because tokens lock after a few failed logins. All methods block."""
+
+import os
+from pathlib import Path
+
+from keycluster.cluster.environment import Disk
+from keycluster.node.seals.programs import PinRejected
+from keycluster.node.seals.sealing import SealError
+
+
+class PinGuard:
+    """Tracks the logins to one token with one PIN file. Rewriting the file allows a new attempt.
+
+    A rejection is stored in the file `record`, so that restarts and test commands don't repeat the attempt either.
+    """
+
+    def __init__(self, token: str, pin_file: Path, record: Path, disk: Disk) -> None:
+        self._token = token
+        self._pin_file = pin_file
+        self._record = record
+        self._disk = disk
+        self._attempted = b""
+        self._rejected: bytes | None = None
+        """A copy of the record, in case the disk can't store it."""
+        self._in_doubt: bytes | None = None
+
+    def is_rejected(self) -> bool:
+        """Raises `SealError` if the PIN file is missing."""
+        return self._version() in (self._rejected, self._disk.read(self._record))
+
+    def begin(self) -> bool:
+        """Begins an attempt, and returns whether an earlier one with this PIN was interrupted. Raises `SealError`."""
+        self._attempted = self._version()
+        if self.is_rejected():
+            raise self._refusal()
+        return self._attempted == self._in_doubt
+
+    def accepted(self) -> None:
+        self._in_doubt = None
+
+    def interrupted(self) -> None:
+        """Notes that the attempt had no result, so the token may have counted a wrong PIN."""
+        self._in_doubt = self._attempted
+
+    def rejected(self) -> SealError:
+        """Records the rejection, and returns the error to raise."""
+        self._rejected = self._attempted
+        try:
+            self._disk.replace(self._record, self._attempted)
+        except OSError:
+            return SealError(f"token {self._token!r} rejected the PIN in {self._pin_file}")
+        return self._refusal()
+
+    def _refusal(self) -> PinRejected:
+        return PinRejected(
+            f"token {self._token!r} rejected the PIN, which isn't tried again until {self._pin_file} is rewritten"
+        )
+
+    def _version(self) -> bytes:
+        """Identifies the PIN file's content without revealing anything about it. A hash could be brute-forced."""
+        try:
+            found = os.stat(self._pin_file)
+        except OSError as error:
+            raise SealError(f"{self._pin_file}: the PIN file can't be read: {error.strerror}") from None
+        return f"{self._token} {found.st_ino} {found.st_mtime_ns}\n".encode()

@@ -1,0 +1,70 @@
+"""The `[device]` table in the configuration of an HSM node (docs/hsm/device.md)."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from keycluster.node.settings.seals import TOKEN_LABEL_BYTES_MAX, VARIABLE
+from keycluster.node.settings.toml_file import ConfigError, toml_line
+from keycluster.node.settings.values import checked_path
+
+TIMEOUT_SECONDS_DEFAULT: Final = 3
+TIMEOUT_SECONDS_MAX: Final = 60
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceConfig:
+    """The validated settings of `DeviceTable`. All paths are absolute."""
+
+    module: Path
+    token: str
+    pin_file: Path
+    variables: tuple[tuple[str, str], ...] = ()
+    timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
+    allow_extractable: bool = False
+
+
+class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
+    """The PKCS #11 device that holds the cluster's device keys ([hsm/device.md](../hsm/device.md)). Omit this table if
+    the cluster has none."""
+
+    module: str
+    """Path of the PKCS #11 module's library."""
+    token: str
+    """The label of the device's token, at most 32 bytes."""
+    pin_file: str
+    """A file with the token's user PIN, outside the data directory."""
+    variables: dict[str, str] = msgspec.field(default_factory=dict)
+    """Environment variables for the module. Not for secrets."""
+    timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
+    """The time that a request waits for the device, and after which a silent module is restarted: 1 to 60."""
+    allow_extractable: bool = False
+    """Whether to accept a key with `CKA_EXTRACTABLE`. Set it only if the device doesn't let this PIN wrap keys."""
+
+
+def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig:
+    """Resolves relative paths against `folder`. Raises `ConfigError`."""
+    if not table.token.isprintable() or not 0 < len(table.token.encode()) <= TOKEN_LABEL_BYTES_MAX:
+        raise ConfigError(f"device.token: a token's label is 1 to {TOKEN_LABEL_BYTES_MAX} bytes of text")
+    if not 1 <= table.timeout_seconds <= TIMEOUT_SECONDS_MAX:
+        raise ConfigError(f"device.timeout_seconds: must be 1 to {TIMEOUT_SECONDS_MAX}, not {table.timeout_seconds}")
+    for name, value in table.variables.items():
+        if not VARIABLE.fullmatch(name) or "\0" in value:
+            raise ConfigError(f"device.variables: {name[:100]!r} isn't a valid environment variable")
+    pin_file = checked_path("device.pin_file", table.pin_file, folder)
+    if pin_file.resolve().is_relative_to(data.resolve()):
+        raise ConfigError("device.pin_file: it is inside the data directory, so stealing the directory would reveal it")
+    module, variables = checked_path("device.module", table.module, folder), tuple(sorted(table.variables.items()))
+    return DeviceConfig(module, table.token, pin_file, variables, table.timeout_seconds, table.allow_extractable)
+
+
+def device_lines(device: DeviceConfig) -> Iterator[str]:
+    yield "\n[device]\n"
+    yield from (toml_line(name, str(getattr(device, name))) for name in ("module", "token", "pin_file"))
+    yield from (toml_line(f"variables.{name}", value) for name, value in device.variables)
+    yield toml_line("timeout_seconds", device.timeout_seconds)
+    yield toml_line("allow_extractable", device.allow_extractable)
