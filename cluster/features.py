@@ -673,6 +673,11 @@ KEY_INVENTORIES: Final = Feature(
     summary="Each account's audit trail lists its keys once a day, so that a bill needs no older records.",
     details="the audit event `KeyInventory`",
 )
+DEVICE_KEY_BLOBS: Final = Feature(
+    since=6,
+    summary="A custom key store's HSM cluster can use a device key.",
+    details="blobs of suite 2 that are up to 44 bytes longer, and the last field of the HSM link's `LogIn`",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -20,6 +20,8 @@ context is additional data here, and nothing commits to the key.
     additional = header ‖ canonical encryption context
     blob       = header ‖ ciphertext length u16 ‖ nonce 12 ‖ ciphertext ‖ tag 16
 
+If the HSM cluster has a device key, the last three fields are encrypted again, and the length includes what that adds.
+
 Every field has a fixed length or a length prefix, each value has one encoding, and trailing bytes are rejected.
 docs/internals/formats.md, "Blob", has the layout byte by byte and the test vectors.
 """
@@ -62,6 +64,7 @@ _STORE_START = bytes((FORMAT_VERSION, SUITE_HSM_AES256_GCM))
 _STORE_HEADER_BYTES = 2 + _KEY_REFERENCE_BYTES + BACKING_KEY_ID_BYTES
 _SEALED_START = _STORE_HEADER_BYTES + _LENGTH.size
 STORE_BLOB_OVERHEAD = _SEALED_START + _NONCE_BYTES + _TAG_BYTES
+_STORE_LENGTH_MAX = PLAINTEXT_BYTES_MAX + 44  # With a device key's id, IV and padding.
 
 # SP 800-108, 4.1: block i is HMAC(backing key, [i] ‖ Label ‖ 0x00 ‖ Context ‖ [L]), [i] and [L] (in bits) as u32.
 _BEFORE_KEY = b"\x00\x00\x00\x01keycluster/blob/1\x00"
@@ -183,8 +186,8 @@ def store_blob_header(key_id: KeyId, backing_key_id: bytes) -> bytes:
 def store_blob(header: bytes, sealed: bytes) -> bytes:
     """Builds a suite 2 blob from its header and the HSM's output, `sealed` (nonce, ciphertext and tag)."""
     length = len(sealed) - _NONCE_BYTES - _TAG_BYTES
-    if not 1 <= length <= PLAINTEXT_BYTES_MAX:
-        raise ValueError("a blob takes 1 to 4,096 bytes of ciphertext")
+    if not 1 <= length <= _STORE_LENGTH_MAX:
+        raise ValueError(f"a blob takes 1 to {_STORE_LENGTH_MAX:,} bytes of ciphertext")
     return header + _LENGTH.pack(length) + sealed
 
 
@@ -204,7 +207,7 @@ def parse_blob(whole: bytes) -> Blob | StoreBlob:
 
 def _parse_store_blob(whole: bytes) -> StoreBlob:
     length = len(whole) - STORE_BLOB_OVERHEAD
-    if not 1 <= length <= PLAINTEXT_BYTES_MAX or _LENGTH.unpack_from(whole, _STORE_HEADER_BYTES) != (length,):
+    if not 1 <= length <= _STORE_LENGTH_MAX or _LENGTH.unpack_from(whole, _STORE_HEADER_BYTES) != (length,):
         raise BlobMalformed
     key_id = _referenced_key_id(whole[2 : 2 + _KEY_REFERENCE_BYTES])
     header = whole[:_STORE_HEADER_BYTES]

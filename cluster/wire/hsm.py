@@ -19,13 +19,15 @@ from msgspec import Meta, Raw, Struct
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.frames import Failure, FrameMalformed
 
-HSM_LINK_VERSION: Final = 4
+HSM_LINK_VERSION: Final = 5
 """The link protocol's version. formats.md lists the changes in each."""
-FIRST_RELEASES: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"}
+FIRST_RELEASES: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"}
 """The first release that has each version of the link protocol."""
 KEY_NAME_BYTES: Final = 16
 SEALED_OVERHEAD_BYTES: Final = 28
 """The bytes that encryption adds: a 12-byte nonce before the ciphertext, and a 16-byte tag after it."""
+DEVICE_OVERHEAD_BYTES_MAX: Final = 44
+"""The further bytes that a device key adds: its 12-byte id, a 16-byte IV, and up to 16 bytes of padding."""
 CONTENT_BYTES_MAX: Final = 8_192
 AAD_BYTES_MAX: Final = 65_536
 RANDOM_BYTES_MAX: Final = 4_096
@@ -33,6 +35,7 @@ PASSWORD_CHARS_MIN, PASSWORD_CHARS_MAX = 7, 32
 """CloudHSM's limits on a password's length, which KMS applies to `kmsuser`."""
 KMS_USER: Final = "kmsuser"
 LISTED_MAX: Final = 1_000
+OLD_REGION_TEXT: Final = "a device key needs a region whose nodes all run release 0.6.0 or later, without hold_version"
 
 KeyName = Annotated[bytes, Meta(min_length=KEY_NAME_BYTES, max_length=KEY_NAME_BYTES)]
 UserName = Annotated[str, Meta(min_length=1, max_length=64)]
@@ -145,6 +148,8 @@ class LogIn(HsmRequest, frozen=True, gc=False):
 
     user: UserName
     password: Password
+    supports_device_keys: bool = False
+    """Whether every node of the client's region accepts the longer ciphertexts of device keys. Link version 5."""
 
     def __repr__(self) -> str:
         return f"LogIn({self.user!r})"
@@ -220,7 +225,10 @@ class Keys(HsmMessage, frozen=True, gc=False):
 
 
 class Encrypt(HsmRequest, frozen=True, gc=False):
-    """Encrypts with AES-256-GCM. The response is a `Content` with a 12-byte nonce, the ciphertext and a 16-byte tag."""
+    """Encrypts with AES-256-GCM. The response is a `Content` with a 12-byte nonce, the ciphertext and a 16-byte tag.
+
+    If the key's material needs a device key, the device encrypts that again (`node/hsm/double_encryption.py`).
+    """
 
     key: KeyName
     content: Annotated[bytes, Meta(max_length=CONTENT_BYTES_MAX)]
@@ -234,7 +242,7 @@ class Decrypt(HsmRequest, frozen=True, gc=False):
     """Decrypts the output of `Encrypt`. The response is a `Content` with the plaintext."""
 
     key: KeyName
-    content: Annotated[bytes, Meta(max_length=CONTENT_BYTES_MAX + SEALED_OVERHEAD_BYTES)]
+    content: Annotated[bytes, Meta(max_length=CONTENT_BYTES_MAX + SEALED_OVERHEAD_BYTES + DEVICE_OVERHEAD_BYTES_MAX)]
     aad: Annotated[bytes, Meta(max_length=AAD_BYTES_MAX)]
 
     def __repr__(self) -> str:

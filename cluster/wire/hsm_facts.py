@@ -15,6 +15,9 @@ from msgspec import Meta, Struct
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmMessage
 from keycluster.cluster.wire.hsm_applications import ContentType
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 
 OFFICER: Final = "officer"
@@ -40,7 +43,8 @@ class FactKind(IntEnum):
     KEY = 3
     """A key's record, named by the key's name ‖ the member that created it, and after a rotation `/` ‖ the generation
     of its masking key. Two members that can't reach each other may both create a key with the same name; then both keys
-    are kept, and each decrypts its own ciphertexts."""
+    are kept, and each decrypts its own ciphertexts. If it needs a device key, `#` ‖ that key's serial follows the
+    member."""
     KEY_DELETED = 4
     """A tombstone, named by the key's name. It permanently deletes all keys with that name."""
     OBJECT = 5
@@ -77,10 +81,14 @@ class FactKind(IntEnum):
     """An empty record whose version says which generation of masking keys wraps new keys."""
     ROTATION_ATTEMPT = 22
     """A member's notice that it is about to switch to a new CA (`hsm_rotation.py`), named by that CA's id."""
+    DEVICE_KEY = 23
+    """The current `DeviceKey`. The record's version is the adoption's *serial*. Only a member may sign it."""
 
     @property
     def link_version(self) -> int:
         """The first version of the HSM link protocol that can decode this kind of record."""
+        if self is FactKind.DEVICE_KEY:
+            return 5
         return 1 if self < FactKind.REVOCATION else 2 if self < FactKind.VERSION_3 else 3
 
 
@@ -264,3 +272,10 @@ class KeyFact(Struct, frozen=True, array_like=True):
 
     def __repr__(self) -> str:
         return f"KeyFact(made_at={self.made_at}, members={self.members})"
+
+
+class DeviceMaterialFact(KeyFact, frozen=True, array_like=True):
+    """The record of a material that needs a device key. Other materials' records lack the last field."""
+
+    device_key: DeviceKey | None = None
+    """The device key that encrypts each of this material's ciphertexts again. Link version 5."""

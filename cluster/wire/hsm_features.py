@@ -34,3 +34,5 @@ AUTOMATIC_BACKUPS: Final = LinkFeature(4, "Members store backups themselves, and
 HELD_MATERIAL: Final = LinkFeature(4, "A key's new material after a rotation encrypts only once a backup has it.")
 RESTRICTION_RECORDS: Final = LinkFeature(4, "A restriction has its own record, which a later grant must lift.")
 SUSPENSION: Final = LinkFeature(4, "A member that was removed while it was unreachable keeps its keys for the officer.")
+
+DEVICE_KEYS: Final = LinkFeature(5, "A key in the tenant's devices can encrypt key stores' ciphertexts a second time.")

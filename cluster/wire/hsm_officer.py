@@ -23,6 +23,10 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
 from keycluster.cluster.wire.hsm_custody import CUSTODY_ANSWERS, BackupState
+from keycluster.cluster.wire.hsm_device_keys import (
+    DEVICE_KEY_ANSWERS,
+    DeviceKeyState,
+)
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_rotation import ROTATION_ANSWERS, NextCa
 
@@ -141,6 +145,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     """The earliest effective expiry of an unrevoked certificate, by `ClientKind`. Link version 4."""
     backups: BackupState | None = None
     """The state of the member's backups. None before link version 4."""
+    device_keys: DeviceKeyState = field(default_factory=DeviceKeyState)
+    """Empty before link version 5."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
@@ -441,6 +447,7 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     **APPLICATION_ANSWERS,
     **CUSTODY_ANSWERS,
     **ROTATION_ANSWERS,
+    **DEVICE_KEY_ANSWERS,
     ReadStatus: HsmStatus,
     SetPassword: Spread,
     DeleteUser: Spread,

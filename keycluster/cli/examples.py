@@ -56,6 +56,8 @@ _ARGUMENTS: Final = {
     "hsm register": [f"{_OFFICER} --endpoints account.json"],
     "hsm log": [f"hsm-a {_OFFICER}"],
     "hsm probe": ["--module /usr/lib/softhsm/libsofthsm2.so"],
+    "hsm device adopt": [f"payments-1 {_OFFICER}"],
+    "hsm device test": ["payments-1 --config hsm.toml"],
     "hsm rotate": [f"{_OFFICER} --backup rotated.backup --shares 3/5"],
     "hsm restore": [f"hsm.backup --config hsm.toml {_OFFICER}"],
     "hsm backup new-key": [f"{_OFFICER} --shares 3/5"],

@@ -125,6 +125,8 @@ ADDED_IN_0_6: Final = {"audit query": ("--by-role", "--no-summaries"), "audit us
 NEW_COMMANDS: Final = frozenset(
     {
         "audit summarise",
+        "hsm device adopt",
+        "hsm device test",
         "key accept-single-copy",
         "key take-back",
         "node list-tokens",

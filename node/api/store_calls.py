@@ -55,6 +55,8 @@ class StoreCall(Struct, eq=False):
     """The current timeout for one HSM call."""
     avoided: frozenset[tuple[str, NodeId]] = frozenset()
     """The HSMs that have failed this request, as (store, HSM node)."""
+    has_timed_out: bool = False
+    """Whether one of the HSMs in `avoided` didn't respond."""
     refusal: KmsError | None = None
     """The last error that an HSM returned for this request, if any."""
     result: Any = None
@@ -119,6 +121,7 @@ class StoreCalls:
         except NoHsmResponse as silent:
             for call in calls:
                 call.avoided |= {(store, silent.member)}
+                call.has_timed_out = True
             await self._start_again(calls)
         except NoHsmReady as reason:
             await self._nobody_ready(calls, f"{reason}")
@@ -129,13 +132,13 @@ class StoreCalls:
     async def _nobody_ready(self, calls: Sequence[StoreCall], reason: str) -> None:
         """Handles calls for which no HSM is left to try.
 
-        If HSMs timed out and none returned an error, they may only have been slow. They are retried with a longer
-        timeout, or an overloaded HSM would do all its work in vain.
+        An HSM that timed out may only have been slow, above all if it has taken over the load of a failing one. It is
+        retried with a longer timeout, or an overloaded HSM would do all its work in vain.
         """
-        slow = [call for call in calls if call.avoided and call.refusal is None]
+        slow = [call for call in calls if call.has_timed_out]
         for call in calls:
             if call in slow:
-                call.avoided = frozenset()
+                call.avoided, call.has_timed_out = frozenset(), False
                 call.patience_s *= 2
             else:
                 call.result = call.refusal or self._failed(call, unreachable(call.waiting.route.name, reason))

@@ -44,6 +44,9 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
 )
 from keycluster.cluster.wire.hsm_custody import ReadBackup, ReadCustody, RequestChallenge, SubmitApprovals
+from keycluster.cluster.wire.hsm_device_keys import (
+    AdoptDeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -73,6 +76,7 @@ from keycluster.cluster.wire.hsm_rotation import BeginRotation, KeepSuspendedKey
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
+from keycluster.node.hsm.custody.device_keys import DeviceKeys
 from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
@@ -126,6 +130,7 @@ class CommandHandler:
         applications: ApplicationCommands,
         custody: CustodyCommands,
         rotation: RotationCommands,
+        device_keys: DeviceKeys,
         token: Token,
         log: HsmLog,
         rate: KeyUseLimiter,
@@ -136,6 +141,7 @@ class CommandHandler:
         self._keys = keys
         self._applications = applications
         self._custody = custody
+        self._device_keys = device_keys
         self._token = token
         self._log = log
         self._rate = rate
@@ -144,6 +150,7 @@ class CommandHandler:
             **applications.handlers,
             **custody.handlers,
             **rotation.handlers,
+            **device_keys.handlers,
             LogIn: self._log_in,
             ChangePassword: self._change_password,
             MakeKey: lambda _client, request, request_id: keys.make(request, request_id),
@@ -171,6 +178,10 @@ class CommandHandler:
             RelayAccessRecords: lambda _client, request, _: members.take_relayed(request),
         }
         require({*self._handlers, Encrypt, Decrypt, UseKey} == set(ALL_ANSWERS), "every operation has a handler")
+
+    @property
+    def has_device_key(self) -> bool:
+        return self._device_keys.is_adopted
 
     # Clients.
 
@@ -215,6 +226,7 @@ class CommandHandler:
                 self._applications.check(client, kind)
         elif client.role is HsmRole.USER:
             self._users.check(client)
+            self._device_keys.check_region(supports_device_keys=client.supports_device_keys)
         if kind.roles and client.role not in kind.roles:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
         if (
@@ -326,6 +338,8 @@ class CommandHandler:
     async def _log_in(self, client: ClientSession, request: LogIn, _request_id: bytes) -> HsmMessage:
         if client.role in (HsmRole.OFFICER, HsmRole.MEMBER) or client.name.startswith((KMIP_CLIENT, CRYPTO_USER)):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "only a region's certificate can log in as this kind of user")
+        self._device_keys.check_region(supports_device_keys=request.supports_device_keys)
+        client.supports_device_keys = request.supports_device_keys
         await self._users.log_in(client, request)
         me = self._members.me
         return Session(HSM_LINK_VERSION, me.cluster_id, me.node, me.az, HsmRole.USER)
@@ -336,10 +350,12 @@ class CommandHandler:
 
     async def _read_status(self, _client: ClientSession, _request: ReadStatus, _request_id: bytes) -> HsmMessage:
         status = await self._members.status(self._users.status(), now=self._clock.wall())
-        return replace(status, backups=self._custody.backup_state())
+        return replace(status, backups=self._custody.backup_state(), device_keys=self._device_keys.status())
 
     async def _read_health(self, _client: ClientSession, _request: ReadHealth, _request_id: bytes) -> HsmMessage:
         health, state = await self._members.health(), self._custody.backup_state()
+        if not health.trouble and self._device_keys.status().trouble:
+            health = replace(health, trouble="its device key is unavailable")
         return replace(health, keys_without_backup=state.keys_without_backup, has_automatic_backups=state.is_automatic)
 
     async def _list_keys(self, _client: ClientSession, request: ListKeys, _request_id: bytes) -> HsmMessage:
@@ -388,6 +404,8 @@ def _subject(request: HsmRequest) -> str:
             subject = f"{len(request.facts)} records from {', '.join(origins)}"
         case ChangeMember():
             subject = request.fact.name.decode(errors="replace")
+        case AdoptDeviceKey():
+            subject = str(request.key)
         case BeginRotation():
             subject = f"rotation {request.rotation.version}"
         case SettleSetAsideKeys():

@@ -1,6 +1,7 @@
-"""Gives custom key stores' keys new material after the HSM cluster's key-wrapping keys are rotated (`hsm rotate`).
+"""Gives custom key stores' keys new material after `hsm rotate`, and after the adoption of a device key.
 
-The old material must be replaced, because anybody who can decrypt a backup from before the rotation can read it.
+The old material must be replaced, because anybody who can decrypt a backup from before the rotation can read it, and
+because a material's device key never changes.
 
 New material is generated just before a backup. It is *held*, meaning not used to encrypt, until both of these are true:
 
@@ -25,7 +26,14 @@ from keycluster.node.hsm.state.member_reports import reported_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token, TokenError
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, RecordId, content_of, masking_generation, material_name
+from keycluster.node.hsm_protocol.facts import (
+    KMIP_KEY,
+    RecordId,
+    content_of,
+    device_serial,
+    masking_generation,
+    material_name,
+)
 
 HELD: Final = b"held"
 """The `request_id` that marks new key material which mustn't encrypt until a backup and all members have it.
@@ -50,11 +58,14 @@ def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fac
     }
 
 
-class FreshMaterial:
-    """Gives the keys of custom key stores new material after `hsm rotate`, since older backups expose the old material.
+def precedence(material: Fact) -> tuple[bool, int, int]:
+    """Orders a key's released materials. Only the highest encrypt, so a key never falls back to weaker protection."""
+    serial = device_serial(material)
+    return bool(serial), masking_generation(material), serial
 
-    New material is used to encrypt only once it is in a backup and on all HSM nodes.
-    """
+
+class FreshMaterial:
+    """Generates and releases new material, and finds the keys that await it."""
 
     def __init__(self, state: ReplicatedState, others: PeerConnections, *, token: Token, clock: Clock) -> None:
         self._state = state
@@ -62,7 +73,19 @@ class FreshMaterial:
         self._token = token
         self._clock = clock
         self._place = -1
-        self._exposed: list[bytes] = []
+        self._outdated: dict[bytes, Fact] = {}
+
+    def outdated(self) -> Mapping[bytes, Fact]:
+        """Returns the keys that await new material, each with the material that it encrypts with until then."""
+        state = self._state
+        if (state.chain.generation or state.device_serial) and self._place != state.store.last_place:
+            self._place = state.store.last_place
+            self._outdated = {
+                key: max((released(materials, state.store.get) or materials).values(), key=precedence)
+                for key, materials in state.keys.items()
+                if key != KMIP_KEY and not released(self._fresh(key), state.store.get)
+            }
+        return self._outdated
 
     def exposed_keys(self) -> list[bytes]:
         """Returns the keys that still encrypt with material from before the last rotation of the key-wrapping keys.
@@ -70,14 +93,11 @@ class FreshMaterial:
         That material counts as exposed, because anybody who can decrypt a backup from before the rotation (`hsm
         rotate`) can read it.
         """
-        state = self._state
-        if state.chain.generation and self._place != state.store.last_place:
-            self._place = state.store.last_place
-            self._exposed = [k for k in state.keys if k != KMIP_KEY and not released(self._fresh(k), state.store.get)]
-        return self._exposed
+        generation = self._state.chain.generation
+        return [key for key, material in self.outdated().items() if masking_generation(material) < generation]
 
     async def generate(self, *, seconds_max: float) -> None:
-        """Generates new material for each key that has had none since the cluster's key-wrapping keys were rotated.
+        """Generates new material for each key that has had none since the last rotation or adoption of a device key.
 
         Stops after `seconds_max`, or when the token or the disk is full. The new material isn't used to encrypt until
         `release` has found it to be in a backup and on all HSM nodes.
@@ -87,7 +107,7 @@ class FreshMaterial:
         if any(reported_version(state, node) < hsm_features.HELD_MATERIAL.since for node in state.others()):
             return
         with suppress(TokenError, HsmRefusal):  # A full token or disk must not prevent the backup.
-            for key in self.exposed_keys():
+            for key in self.outdated():
                 is_behind = self._token.masking_generation != state.chain.generation or self._others.lacking
                 if is_behind or trio.current_time() >= until:
                     return
@@ -104,7 +124,7 @@ class FreshMaterial:
         state, others, until = self._state, self._others, trio.current_time() + seconds_max
         if state.others().keys() - others.reached:
             return
-        held = (record for key in self.exposed_keys() for record in self._fresh(key).values())
+        held = (record for key in self.outdated() for record in self._fresh(key).values())
         ready = [record for record in held if (record.kind, record.name) not in uncovered()]
         for start in range(0, len(ready), BATCH):
             batch = ready[start : start + BATCH]
@@ -115,5 +135,9 @@ class FreshMaterial:
             await others.tell(releases)
 
     def _fresh(self, key: bytes) -> dict[bytes, Fact]:
-        materials, generation = self._state.keys.get(key, {}), self._state.chain.generation
-        return {name: record for name, record in materials.items() if masking_generation(record) >= generation}
+        state = self._state
+        return {
+            name: record
+            for name, record in state.keys.get(key, {}).items()
+            if masking_generation(record) >= state.chain.generation and device_serial(record) >= state.device_serial
+        }

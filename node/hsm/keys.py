@@ -19,10 +19,14 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
     Spread,
 )
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
+from keycluster.node.hsm.double_encryption import DoubleEncryption, PlannedUse, is_ciphertext_of
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.fresh_material import HELD, released
+from keycluster.node.hsm.fresh_material import HELD, precedence, released
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -35,7 +39,7 @@ from keycluster.node.hsm.token.interface import (
     TokenFull,
     Use,
 )
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, masking_generation
+from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, device_key_of, device_serial, masking_generation
 
 _CODES: Final = {
     KeyMissing: HsmCode.KEY_NOT_FOUND,
@@ -57,12 +61,14 @@ class TenantKeys:
         encryptions: EncryptionBudget,
         *,
         token: Token,
+        double: DoubleEncryption,
         clock: Clock,
     ) -> None:
         self._sharing = sharing
         self._others = others
         self._encryptions = encryptions
         self._token = token
+        self._double = double
         self._clock = clock
 
     # Writes.
@@ -130,14 +136,29 @@ class TenantKeys:
     async def use(self, requests: Sequence[Encrypt | Decrypt]) -> list[Result]:
         """Executes a batch of encryptions and decryptions. Never raises: errors are returned as results."""
         results: list[Result | None] = [None] * len(requests)
-        uses: list[tuple[int, Use]] = []
+        single: dict[int, PlannedUse] = {}
+        double: dict[tuple[DeviceKey, bool], dict[int, PlannedUse]] = {}
         for place, request in enumerate(requests):
             try:
-                uses.append((place, await self._prepare(request)))
+                device_key, planned = await self._prepare(request)
             except HsmRefusal as refusal:
                 results[place] = refusal
-        for (place, use), answer in zip(uses, await self._carry_out([use for _, use in uses]), strict=True):
-            results[place] = await self._result(requests[place], use, answer)
+            else:
+                batch = single if device_key is None else double.setdefault((device_key, planned.use.encrypts), {})
+                batch[place] = planned
+
+        answers = await self._carry_out([each.use for each in single.values()])
+        for (place, planned), answer in zip(single.items(), answers, strict=True):
+            results[place] = await self._result(planned, answer)
+
+        for (device_key, encrypts), batch in double.items():
+            run = self._double.encrypt if encrypts else self._double.decrypt
+            try:
+                answers = await run(device_key, list(batch.values()))
+            except TokenError as error:
+                answers = [error] * len(batch)
+            for place, answer in zip(batch, answers, strict=True):
+                results[place] = Content(answer) if isinstance(answer, bytes) else refusal_of(answer)
         return [result for result in results if result is not None]
 
     async def _carry_out(self, uses: Sequence[Use]) -> Sequence[bytes | TokenError]:
@@ -146,40 +167,56 @@ class TenantKeys:
         except TokenError as error:
             return [error] * len(uses)
 
-    async def _prepare(self, request: Encrypt | Decrypt) -> Use:
-        """Converts an Encrypt or Decrypt request to a call to the cryptographic module, choosing the key material.
-
-        Raises `HsmRefusal`.
-        """
+    async def _prepare(self, request: Encrypt | Decrypt) -> tuple[DeviceKey | None, PlannedUse]:
+        """Chooses a request's key material, and returns it with the device key that it needs. Raises `HsmRefusal`."""
         facts = self._sharing.keys.get(request.key)
         if not facts:
             is_deleted = self._sharing.store.get(FactKind.KEY_DELETED, request.key) is not None
             if self._others.lacking and not is_deleted:  # Another member may have it.
                 raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
             raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here", is_revoked=is_deleted)
+        # The material that the token couldn't import may be the one for the current device key. Without it, this
+        # member would encrypt without that key, and call its ciphertexts invalid.
+        is_uncertain = self._others.lacking and request.key != KMIP_KEY
+        if is_uncertain and max(map(device_serial, facts.values())) < self._sharing.device_serial:
+            raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
         if isinstance(request, Encrypt):
-            if request.key == KMIP_KEY or self._sharing.chain.generation:
+            if request.key == KMIP_KEY or self._sharing.chain.generation or self._sharing.device_serial:
                 facts = self._newest_materials(request.key, facts)
             material = await self._material_to_encrypt_with(request.key, facts)
-            return Use(material, True, request.content, request.aad)
+            return device_key_of(facts[material]), PlannedUse(Use(material, True, request.content, request.aad))
         if len(request.content) < SEALED_OVERHEAD_BYTES:
             raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
-        return Use(next(iter(facts)), False, request.content, request.aad)
+        device_key, materials = self._materials_to_decrypt_with(request.content, facts)
+        return device_key, PlannedUse(Use(materials[0], False, request.content, request.aad), materials[1:])
+
+    def _materials_to_decrypt_with(
+        self, content: bytes, facts: dict[bytes, Fact]
+    ) -> tuple[DeviceKey | None, list[bytes]]:
+        if not self._sharing.device_serial:
+            return None, list(facts)
+        needs = {material: device_key_of(fact) for material, fact in facts.items()}
+        named = next((key for key in needs.values() if key is not None and is_ciphertext_of(key, content)), None)
+        # Rule H6: a material that needs a device key never sees a ciphertext that the device hasn't decrypted.
+        if not (materials := [material for material, key in needs.items() if key == named]):
+            raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext doesn't verify")
+        return named, materials
 
     def _newest_materials(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
         """Returns the versions of a key's material that may be used to encrypt. Raises `HsmRefusal` if there are none.
 
-        Keys get new material after the cluster's CA and wrapping keys are rotated (`hsm rotate`), because anybody who
-        can decrypt an older backup can read the old material. Once a key's new material is ready for use, its older
-        versions only decrypt.
+        Once a key's new material is released (`fresh_material.py`), its older versions only decrypt.
         """
-        if key == KMIP_KEY:
-            self._sharing.check_may_create_keys()
-        elif not (facts := released(facts, self._sharing.store.get)):
-            raise HsmRefusal(HsmCode.NOT_READY, "this member has only material of the key that awaits a backup")
+        if key != KMIP_KEY:
+            if not (facts := released(facts, self._sharing.store.get)):
+                raise HsmRefusal(HsmCode.NOT_READY, "this member has only material of the key that awaits a backup")
+            ranks = {material: precedence(fact) for material, fact in facts.items()}
+            highest = max(ranks.values())
+            return {material: fact for material, fact in facts.items() if ranks[material] == highest}
         # The internal key that encrypts KMIP objects protects newly created keys, so it never falls back to material
         # from before the rotation.
-        generation = self._token.masking_generation if key == KMIP_KEY else max(map(masking_generation, facts.values()))
+        self._sharing.check_may_create_keys()
+        generation = self._token.masking_generation
         current = {material: fact for material, fact in facts.items() if masking_generation(fact) >= generation}
         if not current:
             raise HsmRefusal(HsmCode.KEY_EXHAUSTED, "the key needs new material after a rotation")
@@ -210,15 +247,14 @@ class TenantKeys:
             await self._spread(key)  # Another AZ may have the key without this member knowing.
         raise HsmRefusal(HsmCode.TOO_FEW_COPIES, f"key {key.hex()} isn't in two AZs yet")
 
-    async def _result(self, request: Encrypt | Decrypt, use: Use, answer: bytes | TokenError) -> Result:
+    async def _result(self, planned: PlannedUse, answer: bytes | TokenError) -> Result:
         if isinstance(answer, bytes):
             return Content(answer)
         if isinstance(answer, CiphertextRefused):
-            for material in list(self._sharing.keys.get(request.key, {})):  # Another material may have encrypted it.
-                if material != use.key:
-                    [again] = await self._carry_out([Use(material, False, use.content, use.aad)])
-                    if isinstance(again, bytes):
-                        return Content(again)
+            for material in planned.alternatives:
+                [again] = await self._carry_out([Use(material, False, planned.use.content, planned.use.aad)])
+                if isinstance(again, bytes):
+                    return Content(again)
         return refusal_of(answer)
 
 

@@ -27,8 +27,10 @@ from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.automatic import AutomaticBackups, OpenStore, no_stores
 from keycluster.node.hsm.custody.commands import CustodyCommands
+from keycluster.node.hsm.custody.device_keys import DeviceKeys
 from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.custody.snapshots import SnapshotSource
+from keycluster.node.hsm.double_encryption import DoubleEncryption
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
 from keycluster.node.hsm.keys import TenantKeys
 from keycluster.node.hsm.kmip.client_access import ClientAccess
@@ -48,6 +50,7 @@ from keycluster.node.hsm.state.record_store import DAMAGED_NAME, REWRITTEN, Reco
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
+from keycluster.node.hsm.token.device.client import Device
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
@@ -103,7 +106,9 @@ class HsmNode:
         encryptions = EncryptionBudget(self.sharing, self.others, block=min(BLOCK, max(1, encryptions_max // 64)))
         self.users = Users(self.sharing, self.others, entropy=entropy, helpers=environment.helpers, clock=clock)
         access = ClientAccess(self.sharing, self.others, self.users, clock=clock)
-        self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, clock=clock)
+        self.device = None if config.device is None else Device(config.device, config.data, disk)
+        double = DoubleEncryption(self.token, self.device, entropy)
+        self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, double=double, clock=clock)
         self.attempts = RotationAttempts(self.sharing, self.others)
         self.upkeep = StoreUpkeep(config.node, (store,), environment)
         members = MembershipCommands(
@@ -141,6 +146,9 @@ class HsmNode:
             open_store=open_store,
         )
         custody = CustodyCommands(self.sharing, self.others, self.backups, clock=clock, entropy=entropy)
+        self.device_keys = DeviceKeys(
+            self.sharing, self.others, snapshots.fresh, users=self.users, device=self.device, entropy=entropy
+        )
         self.commands = CommandHandler(
             members=members,
             users=self.users,
@@ -149,6 +157,7 @@ class HsmNode:
             encryptions=encryptions,
             applications=applications,
             custody=custody,
+            device_keys=self.device_keys,
             rotation=RotationCommands(
                 self.sharing, self.others, masking, self.attempts, tls=self.tls, users=self.users, token=self.token
             ),
@@ -183,6 +192,11 @@ class HsmNode:
             actor("store upkeep", self._maintain_store),
             actor("token", self.token.run),
             actor("keys", self._hold_keys),
+            *(
+                ()
+                if self.device is None
+                else (actor("device", self.device.run), actor("device keys", self.device_keys.run))
+            ),
             actor("log", self.log.run),
             actor("other members", self.others.run),
             actor("link", self._serve),

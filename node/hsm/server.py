@@ -2,6 +2,9 @@
 
 One task reads each connection. The key operations from one receive are executed as a batch, and their responses sent in
 one frame. Other requests get their own task, so that key operations never wait behind a key creation or a login.
+
+If the cluster has a device key, each batch gets a task too. Otherwise a region's probe would wait behind a slow device,
+and the region would take the member for hung.
 """
 
 from collections.abc import Sequence
@@ -46,11 +49,14 @@ LOG_IN_S_MAX: Final = 10.0
 SEND_S_MAX: Final = 5.0
 SLOW_MAX: Final = 64
 """Maximum concurrent requests with their own task, per connection."""
+BATCHES_MAX: Final = 32
+"""Maximum batches that wait for the device, per connection. At this limit the connection isn't read."""
 READ_BYTES: Final = 256 * 1024
 
 log = structlog.get_logger(__name__)
 
 _TYPES: Final[dict[str, type[HsmRequest]]] = {kind.__name__: kind for kind in ALL_ANSWERS}
+_PendingUse = tuple[int, Encrypt | Decrypt, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +95,7 @@ class _Connection:
         self._client = client
         self._nursery = nursery
         self._slow = 0
+        self._batches = trio.Semaphore(BATCHES_MAX)
         self._sending = trio.Lock()
 
     async def run(self) -> None:
@@ -115,7 +122,7 @@ class _Connection:
 
     async def _carry_out(self, requests: Sequence[Request[Raw]]) -> None:
         """Executes cryptographic operations, such as Encrypt, inline, and starts a task for each other request."""
-        uses: list[tuple[int, Encrypt | Decrypt, bytes]] = []
+        uses: list[_PendingUse] = []
         key_uses: list[tuple[int, UseKey]] = []
         replies: list[Reply[HsmMessage | Failure]] = []
         for request in requests:
@@ -135,15 +142,28 @@ class _Connection:
                 self._nursery.start_soon(self._answer_slowly, asked)
             else:
                 replies.append(_reply(request.id, HsmRefusal(HsmCode.THROTTLED, "too many concurrent requests")))
-        if uses:
-            numbers, asked_uses, request_ids = zip(*uses, strict=True)
-            answers = await self._commands.use(self._client, asked_uses, request_ids)
-            replies += map(_reply, numbers, answers)
+        if uses and self._client.role is not None and self._commands.has_device_key:
+            await self._batches.acquire()
+            self._nursery.start_soon(self._use_slowly, uses)
+        elif uses:
+            replies += await self._use(uses)
         if key_uses:
             answers = await self._commands.use_keys(self._client, [request for _, request in key_uses])
             replies += map(_reply, [number for number, _ in key_uses], answers)
         if replies:
             await self._send(replies)
+
+    async def _use(self, uses: Sequence[_PendingUse]) -> list[Reply[HsmMessage | Failure]]:
+        numbers, requests, request_ids = zip(*uses, strict=True)
+        return list(map(_reply, numbers, await self._commands.use(self._client, requests, request_ids)))
+
+    async def _use_slowly(self, uses: Sequence[_PendingUse]) -> None:
+        try:
+            await self._send(await self._use(uses))
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            self._nursery.cancel_scope.cancel()  # A part of the frame may have been sent.
+        finally:
+            self._batches.release()
 
     def _parse(self, request: Request[Raw]) -> HsmRequest:
         """Decodes and validates a request. Raises `HsmRefusal`."""

@@ -21,9 +21,13 @@ from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import (
     OFFICER,
     CryptoUserFact,
+    DeviceMaterialFact,
     Fact,
     FactKind,
     KeyFact,
@@ -45,6 +49,7 @@ ACCESS_KINDS: Final = (
 """The kinds of record that the administrator may relay between nodes, besides client certificates. None has a key."""
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
+DEVICE_MATERIAL_LABEL: Final = b"keycluster/hsm/device-material/1"
 KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
 MEMBER_CERTIFICATE: Final = b"member-certificate/"
@@ -62,6 +67,7 @@ RecordId = tuple[FactKind, bytes]
 S = TypeVar("S", bound=Struct)
 
 _GENERATION: Final = re.compile(rb"/([1-9][0-9]{0,3})\Z")
+_SERIAL: Final = re.compile(rb"#([1-9][0-9]{0,17})")
 _encoder: Final = msgspec.msgpack.Encoder()
 _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.MEMBER: MemberFact,
@@ -77,6 +83,7 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.USER_OPTION: UserOptionFact,
     FactKind.ROTATION: Rotation,
     FactKind.ROTATION_ATTEMPT: RotationAttempt,
+    FactKind.DEVICE_KEY: DeviceKey,
 }
 _TOMBSTONES: Final = {
     FactKind.KEY: FactKind.KEY_DELETED,
@@ -90,6 +97,7 @@ _SIGNED_BY_OFFICER: Final = {
     FactKind.RECOVERY_KEY: "the recovery key",
     FactKind.ROTATION: "rotations",
 }
+_SIGNED_BY_MEMBER: Final = {FactKind.QUORUM: "the quorum", FactKind.DEVICE_KEY: "the device key"}
 _IMMUTABLE: Final = (FactKind.KEY, FactKind.KEY_DELETED, FactKind.APPLICATION_OBJECT, FactKind.OBJECT_DELETED)
 _NAMED_BY_OBJECT: Final = (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES, FactKind.OBJECT_DELETED)
 
@@ -124,13 +132,10 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
     """
     if fact.kind in _SIGNED_BY_OFFICER and fact.origin != OFFICER:
         raise RecordRefused(f"only the officer may sign {_SIGNED_BY_OFFICER[fact.kind]}")
-    if fact.kind is FactKind.QUORUM and fact.origin == OFFICER:
-        raise RecordRefused("only a member may sign the quorum")
-    if fact.kind is FactKind.KEY and fact.name not in (
-        key_record_name(fact.name[:KEY_NAME_BYTES], NodeId(fact.origin), masking_generation(fact)),
-        kept_key_record_name(fact, NodeId(fact.origin)),
-    ):
-        raise RecordRefused("a key record's name must end with the member that signed it")
+    if fact.kind in _SIGNED_BY_MEMBER and fact.origin == OFFICER:
+        raise RecordRefused(f"only a member may sign {_SIGNED_BY_MEMBER[fact.kind]}")
+    if fact.kind is FactKind.KEY:
+        _check_key_name(fact)
     if (
         fact.kind is FactKind.OBJECT
         and fact.name.startswith(MEMBER_CERTIFICATE)
@@ -158,6 +163,15 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
     kind = RestrictionFact if is_restriction(fact) else _CONTENTS.get(fact.kind)
     if kind is not None:
         content_of(fact, kind)
+
+
+def _check_key_name(fact: Fact) -> None:
+    maker, serial = NodeId(fact.origin), device_serial(fact)
+    own = key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact), serial)
+    if fact.name not in (own, kept_key_record_name(fact, maker)):
+        raise RecordRefused("a key record's name must end with the member that signed it")
+    if bool(serial) != (content_of(fact, DeviceMaterialFact).device_key is not None):
+        raise RecordRefused("a key record's name and content disagree about its device key")
 
 
 def content_of(fact: Fact, kind: type[S]) -> S:
@@ -247,14 +261,15 @@ def without_key(fact: Fact) -> Fact:
         return fact
     content = b""
     if fact.kind is FactKind.KEY:
-        content = _encoder.encode(msgspec.structs.replace(content_of(fact, KeyFact), wrapped=b""))
+        kind = DeviceMaterialFact if device_serial(fact) else KeyFact
+        content = _encoder.encode(msgspec.structs.replace(content_of(fact, kind), wrapped=b""))
     elif fact.kind is FactKind.APPLICATION_OBJECT:  # A data object may be secret too.
         content = _encoder.encode(msgspec.structs.replace(content_of(fact, ObjectFact), wrapped=b"", public=b""))
     return msgspec.structs.replace(fact, content=content, signature=b"")
 
 
-def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
-    return key + maker.encode() + (b"/%d" % generation if generation else b"")
+def key_record_name(key: bytes, maker: NodeId, generation: int = 0, serial: int = 0) -> bytes:
+    return key + maker.encode() + (b"#%d" % serial if serial else b"") + (b"/%d" % generation if generation else b"")
 
 
 def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
@@ -264,7 +279,7 @@ def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
     signs the record instead. A key record's name includes its signer, so the name must change too.
     """
     maker = NodeId(f"{keeper}+{hashlib.sha256(fact.content).hexdigest()[:16]}")
-    return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact))
+    return key_record_name(fact.name[:KEY_NAME_BYTES], maker, masking_generation(fact), device_serial(fact))
 
 
 def masking_generation(fact: Fact) -> int:
@@ -276,13 +291,37 @@ def masking_generation(fact: Fact) -> int:
     return int(found[1]) if found else 0
 
 
+def device_serial(fact: Fact) -> int:
+    """Returns the serial of the device key that a record adopts or its material needs, or 0. Later ones are higher."""
+    if fact.kind is FactKind.KEY and (found := _SERIAL.search(fact.name, KEY_NAME_BYTES)):
+        return int(found[1])
+    return fact.version if fact.kind is FactKind.DEVICE_KEY else 0
+
+
+def device_key_of(fact: Fact) -> DeviceKey | None:
+    """Returns the device key that a record adopts or its material needs."""
+    if not device_serial(fact):
+        return None
+    return content_of(fact, DeviceMaterialFact).device_key if fact.kind is FactKind.KEY else content_of(fact, DeviceKey)
+
+
+def needed_device_keys(facts: Iterable[Fact]) -> tuple[DeviceKey, ...]:
+    """Returns the device keys that these records name, beginning with the last to be adopted."""
+    by_serial = {device_serial(fact): fact for fact in facts}
+    keys = (device_key_of(by_serial[serial]) for serial in sorted(by_serial, reverse=True))
+    return tuple(dict.fromkeys(key for key in keys if key is not None))
+
+
 def material_name(fact: Fact) -> bytes:
     """Returns the 16-byte identifier under which each member's token (key storage) holds this record's key material."""
     return material_name_of(fact.name)
 
 
 def material_name_of(fact_name: bytes) -> bytes:
-    return hashlib.sha256(MATERIAL_LABEL + fact_name).digest()[:KEY_NAME_BYTES]
+    # Rule H6. Release 0.5.0 ignores a material's device key. It must not find such material in its token after a
+    # downgrade, so that it tries to import it, and fails (`state/key_material.py`).
+    label = DEVICE_MATERIAL_LABEL if _SERIAL.search(fact_name, KEY_NAME_BYTES) else MATERIAL_LABEL
+    return hashlib.sha256(label + fact_name).digest()[:KEY_NAME_BYTES]
 
 
 def _signed(cluster_id: str, fact: Fact) -> bytes:

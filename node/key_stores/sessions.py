@@ -31,7 +31,8 @@ ASKED_MAX: Final = 4_096
 """Maximum HSM requests in flight per store on this node. One account may have 1,024 in flight on each API."""
 HEALTH_S_MAX: Final = 1.0
 
-_ROWS: Final = frozenset({Table.KEY_STORES, Table.HSM_CLUSTERS})
+_ROWS: Final = frozenset({Table.KEY_STORES, Table.HSM_CLUSTERS, Table.REGION})
+"""The tables that logins depend on. The region's version decides whether it supports device keys."""
 
 
 class NoHsmReady(Exception):

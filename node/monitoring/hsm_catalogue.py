@@ -9,6 +9,9 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_custody import BackupState
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKeyState,
+)
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.monitoring.metric import Kind, Labels, Metric, Times
 
@@ -43,6 +46,7 @@ class HsmSnapshot:
     has_recovery_key: bool
     backup_age_s: float | None
     backups: BackupState
+    device_keys: DeviceKeyState
 
 
 def _gauge(name: str, text: str, read: Callable[[HsmSnapshot], float | None]) -> Metric[HsmSnapshot]:
@@ -80,7 +84,21 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         ("operation", "outcome"),
         lambda now: now.requests,
     ),
-    _gauge("token_failing", "1 if the token can't be opened or used", lambda now: now.is_token_failing),
+    _gauge(
+        "token_failing",
+        "1 if the token can't be opened or used, or a device key that encrypts is unavailable",
+        lambda now: now.is_token_failing or bool(now.device_keys.trouble),
+    ),
+    _gauge(
+        "device_keys_unavailable",
+        "Needed device keys that this member can't use, including replaced ones",
+        lambda now: sum(bool(each.trouble) for each in now.device_keys.keys),
+    ),
+    _gauge(
+        "keys_without_device_key",
+        "Keys of custom key stores that still encrypt without the current device key. 0 if the cluster has none",
+        lambda now: now.device_keys.keys_without_current,
+    ),
     _gauge("log_failing", "1 if the log can't be written, so that requests fail", lambda now: now.is_log_failing),
     _gauges("member_reachable", "1 if this member is connected to the other", "member", lambda now: now.reachable),
     _gauges(

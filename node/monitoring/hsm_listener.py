@@ -57,6 +57,7 @@ class HsmListener(MetricsListener):
         self._token = node.token
         self._log = node.log
         self._backups = node.backups
+        self._device_keys = node.device_keys
         self._upkeep = node.upkeep
         self._release, self._commit = version("keycluster"), running_commit() or "unknown"
         self._tls = node.tls
@@ -111,6 +112,7 @@ class HsmListener(MetricsListener):
             has_recovery_key=stored_recovery_key(sharing.store.get) is not None,
             backup_age_s=max(0, now_s - backups.last_s) if backups.last_s else None,
             backups=backups,
+            device_keys=self._device_keys.status(),
         )
 
     def _keys_in_one_az(self, azs: set[str]) -> int:

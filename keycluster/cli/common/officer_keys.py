@@ -108,7 +108,7 @@ def approve(options: argparse.Namespace, output: Output) -> None:
         raise CommandFailed(f"the request expired at {when(expiry_of(request))}", hint="have the command run again")
     print(*request_lines(request), sep="\n", file=sys.stderr)
     if not options.yes:
-        _confirm()
+        confirm("Approve this?", otherwise="nothing was approved")
     key = _private_key(options.key, options.passphrase_file)
     try:
         name = officer_name(public_der(key.public_key()), request)
@@ -122,12 +122,13 @@ def approve(options: argparse.Namespace, output: Output) -> None:
     )
 
 
-def _confirm() -> None:
+def confirm(question: str, *, otherwise: str) -> None:
+    """Raises CommandFailed with the text `otherwise`, unless the user answers yes at a terminal."""
     if sys.stdin is None or not sys.stdin.isatty():
-        raise CommandFailed("nothing was approved: confirm at a terminal, or give --yes", status=2)
-    print("Approve this? Type yes: ", end="", file=sys.stderr, flush=True)
+        raise CommandFailed(f"{otherwise}: confirm at a terminal, or give --yes", status=2)
+    print(f"{question} Type yes: ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() != "yes":
-        raise CommandFailed("nothing was approved")
+        raise CommandFailed(otherwise)
 
 
 def _approver(argument: str) -> Approver:

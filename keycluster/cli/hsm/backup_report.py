@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from keycluster.cli.common.output import printable
+from keycluster.cli.hsm.device_key import device_json, device_lines
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_custody import BackupState
 from keycluster.cluster.wire.hsm_officer import HsmStatus
@@ -28,7 +29,11 @@ def state_json(state: BackupState | None) -> dict[str, Any]:
 
 def states_json(statuses: Statuses) -> dict[str, Any]:
     states = backup_states(statuses)
-    return {"Members": [{"Node": node, **state_json(states.get(node))} for node in statuses]}
+    return {
+        "Members": [
+            {"Node": node, **state_json(states.get(node)), **device_json(each)} for node, each in statuses.items()
+        ]
+    }
 
 
 def state_lines(statuses: Statuses) -> list[str]:
@@ -45,7 +50,7 @@ def state_lines(statuses: Statuses) -> list[str]:
         lines.append("every key is in a backup")
     if unknown:
         lines.append(f"not checked: whether a backup has all keys of {', '.join(unknown)}")
-    return [*map(printable, lines), *old_material_lines(statuses)]
+    return [*map(printable, lines), *old_material_lines(statuses), *device_lines(statuses)]
 
 
 def old_material_lines(statuses: Statuses) -> list[str]:

@@ -29,6 +29,7 @@ from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.hsm.backup_report import backup_states, state_lines, states_json
 from keycluster.cli.hsm.backup_source import BackupSource, reading
 from keycluster.cli.hsm.ceremony import member_config, token_pins
+from keycluster.cli.hsm.device_key import key_json, needed_lines
 from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
 from keycluster.cluster.crypto.approvals import fingerprint
@@ -79,6 +80,11 @@ from keycluster.node.system.environment import real_environment
 REPLACED_TEXT: Final = (
     "an earlier backup with the earlier shares still has the CA and the masking keys. If those shares may be in the "
     "wrong hands, run `keycluster hsm rotate`"
+)
+NO_DEVICE_KEY_TEXT: Final = "no device key is in force: if one was adopted after the backup, adopt it again"
+LATER_DEVICE_KEY_TEXT: Final = (
+    "the current device key was adopted after the backup. It stays in force, but its earlier ciphertexts need a later "
+    "backup"
 )
 
 
@@ -317,6 +323,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
         "Quorum": quorum_json(report.quorum),
         "RecoveryKeyRetired": plan.retires_recovery_key,
         "Shares": report.shares,
+        "DeviceKeys": [key_json(each) for each in report.device_keys],
     }
     output.result(value, lines=[printable(line) for line in _restore_lines(report, plan, options)])
 
@@ -332,6 +339,8 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
         if plan.retires_recovery_key
         else f"{key} is in force: if it had been replaced, run `keycluster hsm rotate`",
         *(["the later rotation stays in force"] if plan.current_tenant.ca != file.header.ca else []),
+        *(needed_lines(report.device_keys) or [NO_DEVICE_KEY_TEXT]),
+        *([LATER_DEVICE_KEY_TEXT] if plan.later_device_key() else []),
         *(f"revoked again: {text}" for text in report.revoked),
         *(f"deleted after the backup, and restored: {name}" for name in report.undeleted),
         *([full] if report.decrypt_only else []),
@@ -368,6 +377,7 @@ def backup_lines(backup: BackupFile, content: bytes) -> list[str]:
         f"backup of {header.cluster_id}, {when(header.created_at / SECOND)}, fingerprint {fingerprint(content)}",
         f"it needs {key.threshold} shares of recovery key {backup.recovery_key_id}, and a {backup.member.token} token",
         "; ".join(f"{noun}: {count:,}" for noun, count in header.counts.items()),
+        *(f"its keys also need device key {each}, which isn't in it" for each in header.device_keys),
     ]
     return [printable(line) for line in lines]
 
@@ -382,4 +392,5 @@ def backup_json(backup: BackupFile, content: bytes) -> dict[str, Any]:
         "RecoveryKey": backup.recovery_key_id,
         "Token": backup.member.token,
         "Records": header.counts,
+        "DeviceKeys": [key_json(each) for each in header.device_keys],
     }

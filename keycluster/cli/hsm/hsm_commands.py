@@ -30,6 +30,10 @@ PROBE_DESCRIPTION: Final = (
     "Reports which required features a PKCS #11 module lacks. It stores nothing in the token. Without PINs it only "
     "reads the list of mechanisms; SoftHSM is tested in a temporary token. Exits with 0 only if every feature works."
 )
+DEVICE_TEST_DESCRIPTION: Final = (
+    "Logs in to the device in a member's configuration, checks that the key encrypts, decrypts and can't be read, and "
+    "measures the device's rate for two seconds. It stores nothing in the device. See docs/hsm/device.md."
+)
 INIT_DESCRIPTION: Final = (
     "Creates an HSM cluster: the tenant directory with its CA, the first member's data directory, and the user "
     "kmsuser, whose password is printed once. If it is interrupted, run it again to resume."
@@ -66,6 +70,12 @@ KMIP_KEY_CREATE_DESCRIPTION: Final = (
 KMIP_KEY_LIST_DESCRIPTION: Final = (
     "Lists the keys and other objects of the certificate's client or group, newest first, including destroyed ones. "
     "The certificate must permit locate and get-attributes."
+)
+DEVICE_ADOPT_DESCRIPTION: Final = (
+    "Has a key in the members' devices encrypt the ciphertexts of custom key stores a second time: at once for new "
+    "keys, and from the next backup on for existing ones. This can't be turned off. If the device key is lost, its "
+    "data is lost, whatever the backups. A replaced device key is still needed for its own ciphertexts. See "
+    "docs/hsm/device.md."
 )
 NEVER_APPROVED: Final = ("init", "restore", "register", "status", "list", "keys", "show", "log")
 """The commands that need no approval by a quorum."""
@@ -110,6 +120,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--forget", action="store_true", help="don't list the member in `hsm status`, even if it doesn't confirm"
     )
     _officers(group, "status", "show every member's health and objects, and any partition", _later("status", "status"))
+    _add_device(group)
     _add_users(group)
     _add_keys(group)
     application_commands.add_to(group, _officers, _later)
@@ -161,6 +172,21 @@ def _add_probe(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
     )
     probe.add_argument("--json", action="store_true", help="print JSON")
     probe.set_defaults(run=_later("probe", "probe_module"))
+
+
+def _add_device(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    device = group.add_parser("device", help="make a key store's keys depend on your own hardware").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    test = device.add_parser("test", help="test a device key and measure its rate", description=DEVICE_TEST_DESCRIPTION)
+    test.add_argument("label", metavar="LABEL", help="the label of an AES key in the device")
+    _add_config(test)
+    test.add_argument("--json", action="store_true", help="print JSON")
+    test.set_defaults(run=_later("device_check", "check_device"))
+    run = _later("device_key", "adopt")
+    adopt = _officers(device, "adopt", "adopt or replace the device key", run, description=DEVICE_ADOPT_DESCRIPTION)
+    adopt.add_argument("label", metavar="LABEL", help="the label of the same AES key in every member's device")
+    adopt.add_argument("--yes", action="store_true", help="don't ask for confirmation")
 
 
 def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

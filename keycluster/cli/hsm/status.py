@@ -9,6 +9,7 @@ from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow
 from keycluster.cli.common.output import Output, printable
 from keycluster.cli.common.store_status import verified_line
 from keycluster.cli.hsm.backup_report import state_json, state_lines
+from keycluster.cli.hsm.device_key import device_json
 from keycluster.cli.hsm.expiries import expiry_warnings
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
@@ -53,6 +54,8 @@ def status(options: argparse.Namespace, output: Output) -> int:
             members.append({"Node": node, "Trouble": response})
             continue
         trouble, cut_off = response.trouble or response.token_trouble, partitions.get(node, ())
+        if not trouble and response.device_keys.trouble:
+            trouble = "its device key is unavailable"  # A warning below has the reason.
         state = trouble or (f"serves, but is CUT OFF from {', '.join(cut_off)}" if cut_off else "serves")
         token = f"{response.token_kind} {response.token_label}"
         log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
@@ -145,6 +148,7 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "ScarceKeys": response.scarce,
         "ClientsExpire": {kind.title().replace("_", ""): time for kind, time in response.client_expiries_s.items()},
         **state_json(response.backups),
+        **device_json(response),
         "LinkVersion": response.link_version,
         "Reaches": [each.node for each in peers if each.is_reached],
         "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},

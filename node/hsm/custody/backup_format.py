@@ -26,18 +26,28 @@ from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.approvals import NONCE_BYTES
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
 from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.hsm_protocol.facts import RecordRefused, check_record, content_of, is_kmip_object
+from keycluster.node.hsm_protocol.facts import (
+    RecordRefused,
+    check_record,
+    content_of,
+    is_kmip_object,
+    needed_device_keys,
+)
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 
 MAGIC: Final = b"KCHSMB\x00"
-VERSION: Final = 2
+VERSION: Final = 3
 """The newest version of the backup format.
 
-Version 2 has the layout of version 1, and records that release 0.3.0 can't decode. Other backups keep version 1.
+Version 2 has the layout of version 1, and records that release 0.3.0 can't decode. Version 3 names device keys. A
+backup gets the lowest version that fits it.
 """
 LABEL: Final = b"keycluster/hsm/backup/1"
 FILE_KEY_BYTES: Final = 32
@@ -75,6 +85,8 @@ class BackupHeader(Struct, frozen=True, array_like=True):
     file_key: bytes
     """The chunks' AES-256-GCM key, encrypted to the recovery key's `file_public_key`."""
     counts: dict[str, int]
+    device_keys: tuple[DeviceKey, ...] = ()
+    """The device keys that the records need, beginning with the current one. Absent before version 3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +134,9 @@ def new_header(
     wrapped = entropy.wrap(file_key, to=content_of(recovery_key, RecoveryKeyFact).file_public_key, info=LABEL)
     nouns = ("KMIP objects" if is_kmip_object(fact) else _COUNTED.get(fact.kind, "other records") for fact in records)
     backup_id, counts = entropy.random_bytes(NONCE_BYTES), dict(sorted(Counter(nouns).items()))
-    header = BackupHeader(cluster_id, ca, backup_id, now, member, recovery_key, wrapped, counts)
+    header = BackupHeader(
+        cluster_id, ca, backup_id, now, member, recovery_key, wrapped, counts, needed_device_keys(records)
+    )
     return header, file_key
 
 
@@ -134,11 +148,12 @@ def write_backup(
     `records` and the already wrapped `masking_keys` are encrypted with `file_key`. The file is signed with
     `private_key`, the identity key of the HSM node that writes it.
     """
-    encoded = msgspec.msgpack.encode(header)
+    encoded = msgspec.msgpack.encode(header if header.device_keys else msgspec.structs.astuple(header)[:-1])
     cipher, aad, digest = AESGCM(file_key), hashlib.sha256(encoded).digest(), hashlib.sha256()
 
     def signed_parts() -> Iterator[bytes]:
-        version = VERSION if any(record.kind >= FactKind.VERSION_3 for record in records) else 1
+        is_beyond_first = any(record.kind >= FactKind.VERSION_3 for record in records)
+        version = VERSION if header.device_keys else 2 if is_beyond_first else 1
         yield MAGIC + bytes([version]) + _frame(encoded)
         yield _frame(cipher.encrypt(_nonce(0, is_last=not records), masking_keys, aad))
         start = size = number = 0

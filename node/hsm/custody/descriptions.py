@@ -15,6 +15,9 @@ from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import BeginBackup, RecoveryKeyFact, SetBackupStore, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_device_keys import (
+    AdoptDeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
 from keycluster.cluster.wire.hsm_rotation import (
@@ -72,6 +75,8 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
             text = f"keep {keys}, which the retired CA may have planted" if keep else f"DESTROY {keys}"
         case KeepSuspendedKeys(node):
             text = f"keep the keys that only the removed member {node!r} has, which it may have planted"
+        case AdoptDeviceKey(device_key):
+            text = f"make all key store keys need the device key {device_key}: if it is lost, their data is LOST"
         case SetQuorum(quorum):
             text = _quorum(quorum, stored_recovery_key(state.store.get))
         case _:

@@ -32,6 +32,9 @@ from keycluster.cluster.wire.hsm_custody import (
     SetQuorum,
     SubmitApprovals,
 )
+from keycluster.cluster.wire.hsm_device_keys import (
+    FindDeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -56,7 +59,7 @@ from keycluster.node.hsm_protocol.facts import content_of, supersedes
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
     SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey, ReadAccessRecords, RelayAccessRecords, ReadRotation,
-    ContinueRotation, ConfirmBackup,
+    ContinueRotation, ConfirmBackup, FindDeviceKey,
 )  # fmt: skip
 """The requests that need no approval. `ReadBackup` continues an approved backup, and `WrapMaskingKey` wraps only to the
 transport key in an approved member record. `RelayAccessRecords` carries only what a member has approved and signed.

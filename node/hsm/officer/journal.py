@@ -2,7 +2,7 @@
 
 Restoring a backup would undo all later revocations and deletions. So the restore reads this journal, repeats the
 revocations, and reports which deleted keys are back. The file needs no signature, because a forged entry could only
-take access away.
+take access away, or choose among the keys in the tenant's own devices.
 
 The table `EFFECTS` says which entry, if any, each of the administrator's requests adds to the journal. It must list
 every type of request, so that a new command can't be left out by mistake.
@@ -22,6 +22,11 @@ from keycluster.cluster.invariant import require
 from keycluster.cluster.wire import hsm, hsm_applications, hsm_custody, hsm_officer, hsm_rotation
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
+from keycluster.cluster.wire.hsm_device_keys import (
+    AdoptDeviceKey,
+    DeviceKey,
+    FindDeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.node.hsm_protocol.facts import content_of
 
@@ -46,6 +51,8 @@ class Event(StrEnum):
     """The CA was rotated, which also replaces the recovery key. The entry's subject is the id of the new CA."""
     QUORUM_SET = "quorum-set"
     """The quorum of approving officers was changed. The entry's subject is the `Quorum` in JSON."""
+    DEVICE_KEY_ADOPTED = "device-key-adopted"
+    """The entry's subject is the `DeviceKey` in JSON."""
 
 
 class JournalEntry(Struct, frozen=True, omit_defaults=True):
@@ -64,7 +71,7 @@ _READS: Final = (
     hsm.ListKeys, hsm_applications.ListCryptoUsers, hsm_applications.ListObjects, hsm_custody.BeginBackup,
     hsm_custody.ReadBackup, hsm_custody.ReadCustody, hsm_custody.RequestChallenge, hsm_custody.SubmitApprovals,
     hsm_officer.DescribeKeys, hsm_officer.ReadAccessRecords, hsm_officer.ReadFacts, hsm_officer.ReadLog,
-    hsm_officer.ReadStatus, hsm_rotation.ReadRotation,
+    hsm_officer.ReadStatus, hsm_rotation.ReadRotation, FindDeviceKey,
 )  # fmt: skip
 _GRANTS: Final = (
     hsm_applications.EnableApplications,
@@ -95,6 +102,7 @@ EFFECTS: Final[dict[type[HsmRequest], Effect | None]] = {
     ),
     hsm_custody.SetQuorum: (Event.QUORUM_SET, lambda request: msgspec.json.encode(request.quorum).decode()),
     hsm_custody.SetRecoveryKey: (Event.RECOVERY_KEY_SET, lambda request: _key_id(request.fact)),
+    AdoptDeviceKey: (Event.DEVICE_KEY_ADOPTED, lambda request: msgspec.json.encode(request.key).decode()),
     hsm_officer.DeleteUser: (Event.USER_DELETED, lambda request: request.user),
     hsm_officer.RevokeCertificate: (Event.CERTIFICATE_REVOKED, lambda request: request.serial),
     hsm_officer.SetPassword: (Event.USER_RESET, lambda request: request.user),
@@ -126,6 +134,11 @@ def quorums_in(entries: Sequence[JournalEntry]) -> list[Quorum]:
     return [msgspec.json.decode(subject, type=Quorum) for subject in subjects]
 
 
+def device_keys_in(entries: Sequence[JournalEntry]) -> list[DeviceKey]:
+    subjects = (entry.subject for entry in entries if entry.event is Event.DEVICE_KEY_ADOPTED)
+    return [msgspec.json.decode(subject, type=DeviceKey) for subject in subjects]
+
+
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
     """Appends an entry to the HSM administrator's journal of backups, revocations and deletions.
 
@@ -155,6 +168,7 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
         try:
             entries += [msgspec.json.decode(line, type=JournalEntry)] if line.strip() else []
             quorums_in(entries[-1:])
+            device_keys_in(entries[-1:])
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise ValueError(f"line {number} of {path} is malformed: correct or delete it") from None
     return entries

@@ -41,6 +41,7 @@ _NOUNS: Final = {
     FactKind.ROTATION: "rotations",
     FactKind.MASKING_GENERATION: "rotations",
     FactKind.ROTATION_ATTEMPT: "rotations",
+    FactKind.DEVICE_KEY: "device keys",
 }
 
 

@@ -24,6 +24,9 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
 from keycluster.cluster.wire.hsm_facts import (
     CryptoUserFact,
     Fact,
@@ -41,7 +44,7 @@ from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS
 from keycluster.node.hsm.officer import ceremony
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, living_members, read_status, removal_version
-from keycluster.node.hsm.officer.journal import Event, JournalEntry, quorums_in
+from keycluster.node.hsm.officer.journal import Event, JournalEntry, device_keys_in, quorums_in
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, revocation_of
 from keycluster.node.hsm.state.counts import ObjectCounts
@@ -51,7 +54,7 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant
 from keycluster.node.hsm.token.interface import Token, TokenFull
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
-from keycluster.node.hsm_protocol.facts import content_of
+from keycluster.node.hsm_protocol.facts import content_of, needed_device_keys
 from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember
 
 RESTORED_FROM: Final = b"restored-from/"
@@ -93,6 +96,13 @@ class RestorePlan:
         is_replaced = (own not in newer and bool(newer)) or own in every[:-1] or own in later[:-1]
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
+    def later_device_key(self) -> DeviceKey | None:
+        """Returns the cluster's last device key according to the journal, if that isn't the backup's current one."""
+        stored, adopted = next(iter(needed_device_keys(self.backup.records)), None), device_keys_in(self.journal)
+        if stored is not None and stored not in adopted:  # It was adopted with another copy of the tenant directory.
+            adopted = device_keys_in(self.later)
+        return adopted[-1] if adopted and adopted[-1] != stored else None
+
     def quorum(self) -> Quorum:
         """Returns the M-of-N approval setting for the restored cluster. Approval is off if `keeps_quorum` is false.
 
@@ -129,6 +139,8 @@ class RestoreReport:
     """The number of keys whose new material didn't fit into the token."""
     shares: int = 0
     """The number of key shares that are in force again. Their owners may have revoked some since the backup."""
+    device_keys: tuple[DeviceKey, ...] = ()
+    """The device keys that the restored cluster needs, beginning with the current one."""
 
 
 def check_token_kind(config: HsmConfig, backup: BackupFile) -> None:
@@ -202,6 +214,10 @@ async def restore_cluster(
             if quorum != stored_quorum(state.store.get):
                 await _say(state, FactKind.QUORUM, RECORD_NAME, quorum)
             report.quorum, report.shares = quorum, ObjectCounts(state).current()[Counted.SHARES]
+            # Before the new materials, which would otherwise encrypt without the device, or with a replaced key.
+            if (device_key := plan.later_device_key()) is not None:
+                await state.set_device_key(device_key, entropy=environment.entropy)
+            report.device_keys = needed_device_keys(record for _, record in state.store.after(0))
             progress(f"generating new material for {len(state.keys):,} keys")
             report.decrypt_only = await _add_materials(state, now)
         await disk.run(partial(ceremony.finish_member, config, seal, secrets, environment))

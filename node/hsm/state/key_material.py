@@ -6,7 +6,10 @@ Several nodes can each generate material for the same key, so a key can have sev
 
 from typing import Final
 
-from keycluster.cluster.wire.hsm_facts import Fact, KeyFact
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
+from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact
 from keycluster.node.hsm.token.interface import CiphertextRefused, KeyNotAccepted, Token, TokenError, Use
 from keycluster.node.hsm_protocol.facts import content_of, material_name, material_name_of
 
@@ -35,7 +38,7 @@ class KeyMaterialStore:
     def count(self) -> int:
         return len(self._present)
 
-    async def make(self, record_name: bytes) -> tuple[bytes, bytes]:
+    async def make(self, record_name: bytes, device_key: DeviceKey | None = None) -> tuple[bytes, bytes]:
         """Generates key material and stores it in the token.
 
         Returns the wrapped material, and a test ciphertext with which other members verify their import of it.
@@ -43,17 +46,17 @@ class KeyMaterialStore:
         wrapped = await self._token.make_key()
         material = material_name_of(record_name)
         await self._put(material, wrapped)
-        return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
+        return wrapped, await self._use(Use(material, True, CHECKED, _check_aad(device_key)))
 
     async def take(self, record: Fact) -> None:
         """Imports a replicated record's wrapped key into the token, and verifies the key with a test ciphertext.
 
         The test ciphertext is part of the record.
         """
-        material, content = material_name(record), content_of(record, KeyFact)
+        material, content = material_name(record), content_of(record, DeviceMaterialFact)
         await self._put(material, content.wrapped)
         try:
-            await self._use(Use(material, False, content.check, CHECKED))
+            await self._use(Use(material, False, content.check, _check_aad(content.device_key)))
         except CiphertextRefused:
             await self.remove(material)
             raise KeyNotAccepted("the imported key doesn't match its check value") from None
@@ -81,3 +84,8 @@ class KeyMaterialStore:
         if isinstance(result, TokenError):
             raise result
         return result
+
+
+def _check_aad(device_key: DeviceKey | None) -> bytes:
+    # Rule H6: the import fails if a record has lost its device key, or if a release ignores that field.
+    return CHECKED if device_key is None else CHECKED + device_key.id

@@ -20,12 +20,23 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import Disk
+from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
-from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, Fact, FactKind, KeyFact, MemberFact
+from keycluster.cluster.wire.hsm_device_keys import (
+    DeviceKey,
+)
+from keycluster.cluster.wire.hsm_facts import (
+    OFFICER,
+    CryptoUserFact,
+    DeviceMaterialFact,
+    Fact,
+    FactKind,
+    KeyFact,
+    MemberFact,
+)
 from keycluster.node.hsm.state.adoption import AdoptionLock, AdoptionSource, adoption
 from keycluster.node.hsm.state.key_material import KeyMaterialStore
 from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
@@ -34,11 +45,14 @@ from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_protocol.ca_chain import CaChain
 from keycluster.node.hsm_protocol.facts import (
+    KMIP_KEY,
     RecordId,
     RecordRefused,
     RecordSigner,
     check_record,
     content_of,
+    device_key_of,
+    device_serial,
     is_news,
     is_suspension,
     key_record_name,
@@ -105,6 +119,9 @@ class ReplicatedState:
         self.members_changed = trio.Event()
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """The `KEY` records, by key name and then by material name."""
+        self.device_key: DeviceKey | None = None
+        """The current device key, which all new material of custom key stores' keys needs."""
+        self.device_serial = 0
         self.materials = KeyMaterialStore(token)
         self.objects = ApplicationObjects(store, token, self._write_in_turn, signer)
         self._token = token
@@ -123,6 +140,8 @@ class ReplicatedState:
     def _index_keys(self) -> None:
         self.keys.clear()
         self._ended = set(self.store.keys)
+        self.device_key, self.device_serial = None, 0
+        self._note_device_key(record for _, record in self.store.after(0))
         for record in self.store.of(FactKind.KEY):
             self._note_key(record)
         self._note_masking_generation()
@@ -402,6 +421,7 @@ class ReplicatedState:
                 )
             )
         self.objects.note_restrictions(news)
+        self._note_device_key(news)
         for record in made.values():
             self._note_key(record)
         for name in deleted:
@@ -418,6 +438,12 @@ class ReplicatedState:
     def _note_masking_generation(self) -> None:
         record = self.store.get(FactKind.MASKING_GENERATION, RECORD_NAME)
         self._token.masking_generation = 0 if record is None else record.version
+
+    def _note_device_key(self, records: Iterable[Fact]) -> None:
+        # Materials count too. One can reach a member, and so its backup, before the record of the adoption does.
+        for record in records:
+            if (serial := device_serial(record)) > self.device_serial:
+                self.device_key, self.device_serial = device_key_of(record), serial
 
     async def note_place(self, node: NodeId, place: int) -> None:
         """Saves the replication cursor: this node has all records of the peer `node` up to sequence number `place`."""
@@ -438,22 +464,34 @@ class ReplicatedState:
 
     # Keys.
 
+    async def set_device_key(self, key: DeviceKey, *, entropy: Entropy) -> Fact:
+        """Makes `key` the current device key. Returns the record for the other members."""
+        serial = self.device_serial
+        if key != self.device_key:
+            # The step is random, because two concurrent adoptions of different keys must not share a serial.
+            serial += 1 + int.from_bytes(entropy.random_bytes(4), "big")
+        record = self.sign(FactKind.DEVICE_KEY, RECORD_NAME, key, version=serial)
+        await self.learn([record])
+        return record
+
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
         """Generates a key in the token, unless one with the name `key` exists or was deleted. Raises `TokenError`.
 
         With `is_additional`, this adds a version of key material to an existing key. It does nothing if this HSM node
-        has already generated material for that key since the cluster's key-wrapping (masking) keys were last rotated.
+        has already generated material for that key under the current masking keys and device key.
         """
         async with self._changing_keys:
-            name = key_record_name(key, self.me.node, self._token.masking_generation)
+            device_key, serial = (None, 0) if key == KMIP_KEY else (self.device_key, self.device_serial)
+            name = key_record_name(key, self.me.node, self._token.masking_generation, serial)
             has_own = self.store.get(FactKind.KEY, name) is not None
             if (has_own if is_additional else key in self.keys) or self.store.get(
                 FactKind.KEY_DELETED, key
             ) is not None:
                 return
             self.check_may_create_keys()
-            wrapped, check = await self.materials.make(name)
-            content = KeyFact(wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others()))))
+            wrapped, check = await self.materials.make(name, device_key)
+            fields = wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others())))
+            content = KeyFact(*fields) if device_key is None else DeviceMaterialFact(*fields, device_key)
             await self._keep([self._signer.say(FactKind.KEY, name, content)])
 
     async def change_keys(

@@ -42,6 +42,7 @@ _UPDATES: Final = {
     FactKind.USER_OPTION: "a change of the option",
     FactKind.REVOCATION: "the revocation of",
     FactKind.QUORUM: "a change of the quorum of the",
+    FactKind.DEVICE_KEY: "the adoption of a device key by the",
 }
 
 

@@ -29,6 +29,7 @@ from keycluster.cluster.crypto.blob import (
 )
 from keycluster.cluster.crypto.encryption_context import EMPTY_CONTEXT, canonical_context
 from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire.hsm import DEVICE_OVERHEAD_BYTES_MAX
 
 KEY_ID = KeyId("1234abcd-12ab-34cd-56ef-1234567890ab")
 BACKING_KEY_ID = bytes(range(16))
@@ -190,9 +191,11 @@ def test_store_blob_parses_whole_and_in_no_other_length(length: int, cut: int) -
 
 def test_store_blob_of_another_size_is_not_made() -> None:
     """An HSM response that doesn't have the size of our ciphertexts is rejected."""
-    for sealed in (b"", bytes(28), bytes(28 + 4_097)):
-        with pytest.raises(ValueError, match="4,096 bytes"):
+    for sealed in (b"", bytes(28), bytes(28 + 4_097 + DEVICE_OVERHEAD_BYTES_MAX)):
+        with pytest.raises(ValueError, match="4,140 bytes"):
             store_blob(store_blob_header(KEY_ID, BACKING_KEY_ID), sealed)
+    longest = bytes(28 + 4_096 + DEVICE_OVERHEAD_BYTES_MAX)
+    assert parse_blob(store_blob(store_blob_header(KEY_ID, BACKING_KEY_ID), longest)).sealed == longest
 
 
 @pytest.mark.parametrize("text", ["", "1234", KEY_ID.upper(), KEY_ID.replace("-", ""), "mrk-12", "alias/a", "g" * 36])

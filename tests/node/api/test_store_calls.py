@@ -132,6 +132,12 @@ async def test_refusal_counts_once_every_hsm_has_refused(region: StoreRegion, co
     assert region.hsms.asked == [A, B]
 
 
+async def test_a_slow_hsm_gets_more_time_while_the_other_fails(region: StoreRegion) -> None:
+    region.hsms.refuses, region.hsms.takes[B] = {(A, Encrypt): HsmCode.TOKEN_FAILED}, 1.5
+    assert (await region.encrypt()).error is None
+    assert region.hsms.asked == [A, B, A, B]
+
+
 async def test_re_encrypt_that_hsms_do_by_halves_ends(region: StoreRegion) -> None:
     """If one HSM only decrypts and the other only encrypts, the request fails instead of retrying endlessly."""
     sealed = (await region.encrypt()).response

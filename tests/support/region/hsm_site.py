@@ -25,9 +25,11 @@ class HsmSite:
     def __init__(self, directory: Path, kind: TokenKind, stack: ExitStack) -> None:
         self._directory, self._kind, self._stack = directory, kind, stack
         self.nodes: dict[str, ServerProcess] = {}
+        self.python: Path | str = sys.executable
+        """The interpreter, and so the release, of later commands and nodes."""
 
     def run(self, line: str, status: int | None = 0):
-        command = [sys.executable, "-m", "keycluster", "hsm", *line.split(), "--json"]
+        command = [self.python, "-m", "keycluster", "hsm", *line.split(), "--json"]
         done = subprocess.run(
             command, cwd=self._directory, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
         )
@@ -45,7 +47,9 @@ class HsmSite:
         return f"--config {name}.toml"
 
     def start(self, name: str) -> None:
-        process = start_node(f"{name}.toml", is_hsm=True, log=self._directory / f"{name}.out", cwd=self._directory)
+        log, program = self._directory / f"{name}.out", (self.python, "-m", "keycluster")
+        log.unlink(missing_ok=True)
+        process = start_node(f"{name}.toml", is_hsm=True, log=log, program=program, cwd=self._directory)
         self.nodes[name] = self._stack.enter_context(process)
         process.wait_for_line("is up")
 
@@ -82,6 +86,9 @@ class HsmSite:
         """Starts the restored member c, adds d, and connects the store to them."""
         self.start("c")
         self.join("d")
+        self.reconnect(region, kms, cluster, store)
+
+    def reconnect(self, region, kms, cluster: str, store: str) -> None:
         self.run(f"register {TENANT} --endpoints {region.endpoints_file}")
         # The region has changed kmsuser's password after the backup, or may have.
         kms.disconnect_custom_key_store(CustomKeyStoreId=store)

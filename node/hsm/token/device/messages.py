@@ -31,6 +31,7 @@ class LogIn(Struct, frozen=True, array_like=True, tag=2):
     token: str
     pin_file: str
     is_pin_in_doubt: bool
+    part_bytes: int
 
 
 class Identify(Struct, frozen=True, array_like=True, tag=3):

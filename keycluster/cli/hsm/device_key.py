@@ -1,0 +1,106 @@
+"""`keycluster hsm device adopt`, and the lines about device keys in other commands' output."""
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import trio
+
+from keycluster.cli.common.hsm_tenant import OfficerSession, report_change
+from keycluster.cli.common.officer_keys import confirm
+from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import Spread
+from keycluster.cluster.wire.hsm_device_keys import (
+    LABEL_CHARS_MAX,
+    AdoptDeviceKey,
+    DeviceKey,
+    DeviceKeyFound,
+    DeviceKeyState,
+    FindDeviceKey,
+)
+from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.hsm.custody.device_agreement import FIND_S_MAX, agreed_key
+from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.backup_client import upgraded_link
+from keycluster.node.hsm.tenant import KnownCluster
+
+LOSS_TEXT: Final = "no backup has a device key: if one is lost, its data is lost, whatever the backups"
+
+
+def adopt(options: argparse.Namespace, output: Output) -> int:
+    if not options.label.isprintable() or not 0 < len(options.label) <= LABEL_CHARS_MAX:
+        raise CommandFailed(f"a label has 1 to {LABEL_CHARS_MAX} printable characters", status=2)
+
+    async def find(officer: Officer, _known: KnownCluster, _environment: Environment) -> DeviceKey:
+        async with upgraded_link(officer, since=hsm_features.DEVICE_KEYS.since):
+            request, deadline = FindDeviceKey(options.label), trio.current_time() + FIND_S_MAX
+            found = await officer.ask_each(lambda link: link.ask(request, DeviceKeyFound, deadline=deadline))
+        return agreed_key(found.received, [member.node for member in officer.members])
+
+    async def send(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        async with officer.any_link() as link:
+            return await link.ask(AdoptDeviceKey(key), Spread, deadline=trio.current_time() + 3 * FIND_S_MAX)
+
+    session = OfficerSession(options)
+    key = session.run(find)
+    if not options.yes:
+        question = (
+            f"If device key {key} is lost, its data is lost, whatever the backups. This can't be undone. Adopt it?"
+        )
+        confirm(question, otherwise="nothing was adopted")
+    spread = session.run(send)
+
+    statuses = session.run(lambda officer, _known, _environment: officer.statuses())
+    lines = [*device_lines(statuses), "earlier ciphertexts gain this protection only by ReEncrypt"]
+    value = {"DeviceKey": key_json(key), "KeysWithoutDeviceKey": _keys_without_current(_states(statuses))}
+    return report_change(output, value, lines, spread.missing)
+
+
+def key_json(key: DeviceKey) -> dict[str, Any]:
+    return {"Label": key.label, "CheckValue": key.check.hex()}
+
+
+def device_json(status: HsmStatus | str) -> dict[str, Any]:
+    if isinstance(status, str):
+        return {}
+    state = status.device_keys
+    keys = [
+        key_json(each.key) | {"IsCurrent": not place, "Trouble": each.trouble} for place, each in enumerate(state.keys)
+    ]
+    return {"DeviceKeys": keys, "KeysWithoutDeviceKey": state.keys_without_current}
+
+
+def needed_lines(keys: Sequence[DeviceKey]) -> list[str]:
+    """Lists device keys, of which the first is the current one."""
+    if not keys:
+        return []
+    replaced = (f"replaced device key, still needed for its ciphertexts: {key}" for key in keys[1:])
+    return [f"current device key: {keys[0]}", *replaced, LOSS_TEXT]
+
+
+def device_lines(statuses: Mapping[NodeId, HsmStatus | str]) -> Iterator[str]:
+    states = _states(statuses)
+    keys = list(dict.fromkeys(each.key for state in states.values() for each in state.keys))
+    yield from needed_lines(keys)
+    if not keys and any(state.has_device for state in states.values()):
+        yield "warning: a device is configured, but no key needs it: see `keycluster hsm device adopt`"
+    if len({state.keys[0].key if state.keys else None for state in states.values()}) > 1:
+        yield "warning: the members don't agree on the current device key yet"
+    if count := _keys_without_current(states):
+        yield (
+            f"warning: key store keys that still encrypt without the current device key: {count:,}. They switch "
+            "with the next backup, if all members serve"
+        )
+    for node, state in states.items():
+        yield from (printable(f"warning: {node}: {each.trouble}") for each in state.keys if each.trouble)
+
+
+def _states(statuses: Mapping[NodeId, HsmStatus | str]) -> dict[NodeId, DeviceKeyState]:
+    return {node: each.device_keys for node, each in statuses.items() if isinstance(each, HsmStatus)}
+
+
+def _keys_without_current(states: Mapping[NodeId, DeviceKeyState]) -> int:
+    return max((state.keys_without_current for state in states.values()), default=0)

@@ -1,0 +1,128 @@
+"""Adopts device keys, and tests those that the cluster needs (docs/internals/decisions/device-key.md)."""
+
+from typing import Final
+
+import trio
+
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import OLD_REGION_TEXT, HsmCode, HsmRefusal, HsmRequest, Spread
+from keycluster.cluster.wire.hsm_device_keys import (
+    AdoptDeviceKey,
+    DeviceKey,
+    DeviceKeyFound,
+    DeviceKeyState,
+    DeviceKeyStatus,
+    FindDeviceKey,
+)
+from keycluster.node.hsm.client_session import Handler
+from keycluster.node.hsm.custody.device_agreement import FIND_S_MAX, agreed_key
+from keycluster.node.hsm.double_encryption import NO_DEVICE
+from keycluster.node.hsm.fresh_material import FreshMaterial
+from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.token.device.client import Device
+from keycluster.node.hsm.token.interface import TokenError
+from keycluster.node.hsm.users import Users
+from keycluster.node.hsm_protocol.facts import device_key_of, needed_device_keys
+
+TEST_EVERY_S: Final = 5.0
+
+
+class DeviceKeys:
+    """Handles the requests about device keys. If the member has a device, `run` must run as an actor."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        others: PeerConnections,
+        fresh: FreshMaterial,
+        *,
+        users: Users,
+        device: Device | None,
+        entropy: Entropy,
+    ) -> None:
+        self._state = state
+        self._others = others
+        self._fresh = fresh
+        self._users = users
+        self._device = device
+        self._entropy = entropy
+        self._troubles: dict[DeviceKey, str] = {}
+        """The result of each key's last test, so that a status never waits for the device."""
+        self._place = -1
+        self._needed: dict[DeviceKey, bool] = {}
+        """Whether each needed device key encrypts, as of the record with the sequence number `_place`."""
+        self._keys_without_current = 0
+        self.handlers: dict[type[HsmRequest], Handler] = {
+            FindDeviceKey: lambda _client, request, _: self._find(request.label),
+            AdoptDeviceKey: lambda _client, request, _: self._adopt(request.key),
+        }
+
+    @property
+    def is_adopted(self) -> bool:
+        return self._state.device_key is not None
+
+    def check_region(self, *, supports_device_keys: bool) -> None:
+        """Raises `HsmRefusal` for a region with a node that would call the longest valid ciphertexts invalid."""
+        if self.is_adopted and not supports_device_keys:
+            raise HsmRefusal(HsmCode.NOT_ENABLED, OLD_REGION_TEXT)
+
+    # Adoption.
+
+    async def _find(self, label: str) -> DeviceKeyFound:
+        if old := next((each for each in self._users.sessions() if not each.supports_device_keys), None):
+            return DeviceKeyFound(
+                None, f"the region that is connected from {old.address} is too old: {OLD_REGION_TEXT}"
+            )
+        if self._device is None:
+            return DeviceKeyFound(None, NO_DEVICE)
+        try:
+            key = await self._device.identify(label)
+        except TokenError as error:
+            return DeviceKeyFound(None, str(error))
+        self._troubles[key] = ""
+        return DeviceKeyFound(key)
+
+    async def _adopt(self, key: DeviceKey) -> Spread:
+        state, others = self._state, self._others
+        await require_version(state, others, "a device key", version=hsm_features.DEVICE_KEYS.since)
+        # Only a polled member counts as reached. Otherwise an earlier adoption there could supersede this one.
+        polled = await others.catch_up_with(state.others())
+        found = await others.ask(FindDeviceKey(key.label), DeviceKeyFound, only=polled, timeout_s=FIND_S_MAX)
+        found[state.me.node] = await self._find(key.label)
+        if (actual := agreed_key(found, state.azs())) != key:
+            raise HsmRefusal(HsmCode.INVALID, f"nothing was adopted: the devices have {actual}, not {key}")
+        return await others.spread(await state.set_device_key(key, entropy=self._entropy))
+
+    # Status.
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        assert self._device is not None
+        task_status.started()
+        while True:
+            for each in self.status().keys:
+                try:
+                    await self._device.verify(each.key)
+                    self._troubles[each.key] = ""
+                except TokenError as error:
+                    self._troubles[each.key] = str(error)
+            await trio.sleep(TEST_EVERY_S)
+
+    def status(self) -> DeviceKeyState:
+        state, has_device = self._state, self._device is not None
+        if state.device_key is None or state.is_removed:
+            return DeviceKeyState(has_device=has_device)
+        if self._place != state.store.last_place:
+            self._place = state.store.last_place
+            outdated = [device_key_of(material) for material in self._fresh.outdated().values()]
+            needed = needed_device_keys(record for each in state.keys.values() for record in each.values())
+            self._needed = {key: key == state.device_key or key in outdated for key in (state.device_key, *needed)}
+            self._keys_without_current = len(outdated) - outdated.count(state.device_key)
+        untested = "it hasn't been tested yet" if has_device else NO_DEVICE
+        keys = (
+            DeviceKeyStatus(key, encrypts, self._troubles.get(key, f"device key {key}: {untested}"))
+            for key, encrypts in self._needed.items()
+        )
+        return DeviceKeyState(tuple(keys), self._keys_without_current, has_device)
