@@ -8,12 +8,15 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.node.settings.seals import TOKEN_LABEL_BYTES_MAX, VARIABLE
 from keycluster.node.settings.toml_file import ConfigError, toml_line
 from keycluster.node.settings.values import checked_path
 
 TIMEOUT_SECONDS_DEFAULT: Final = 3
 TIMEOUT_SECONDS_MAX: Final = 60
+PART_BYTES_DEFAULT: Final = 1_024
+PART_BYTES_MAX: Final = 16_384
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +29,7 @@ class DeviceConfig:
     variables: tuple[tuple[str, str], ...] = ()
     timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
     allow_extractable: bool = False
+    part_bytes: int = PART_BYTES_DEFAULT
 
 
 class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -44,6 +48,9 @@ class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
     """The time that a request waits for the device, and after which a silent module is restarted: 1 to 60."""
     allow_extractable: bool = False
     """Whether to accept a key with `CKA_EXTRACTABLE`. Set it only if the device doesn't let this PIN wrap keys."""
+    part_bytes: int = PART_BYTES_DEFAULT
+    """The most bytes in one call to the module: a multiple of 16, up to 16384. More is faster, but small devices refuse
+    it."""
 
 
 def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig:
@@ -52,6 +59,8 @@ def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig
         raise ConfigError(f"device.token: a token's label is 1 to {TOKEN_LABEL_BYTES_MAX} bytes of text")
     if not 1 <= table.timeout_seconds <= TIMEOUT_SECONDS_MAX:
         raise ConfigError(f"device.timeout_seconds: must be 1 to {TIMEOUT_SECONDS_MAX}, not {table.timeout_seconds}")
+    if table.part_bytes % AES_BLOCK_BYTES or not 0 < table.part_bytes <= PART_BYTES_MAX:
+        raise ConfigError(f"device.part_bytes: must be a multiple of 16 up to {PART_BYTES_MAX}, not {table.part_bytes}")
     for name, value in table.variables.items():
         if not VARIABLE.fullmatch(name) or "\0" in value:
             raise ConfigError(f"device.variables: {name[:100]!r} isn't a valid environment variable")
@@ -59,7 +68,9 @@ def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig
     if pin_file.resolve().is_relative_to(data.resolve()):
         raise ConfigError("device.pin_file: it is inside the data directory, so stealing the directory would reveal it")
     module, variables = checked_path("device.module", table.module, folder), tuple(sorted(table.variables.items()))
-    return DeviceConfig(module, table.token, pin_file, variables, table.timeout_seconds, table.allow_extractable)
+    return DeviceConfig(
+        module, table.token, pin_file, variables, table.timeout_seconds, table.allow_extractable, table.part_bytes
+    )
 
 
 def device_lines(device: DeviceConfig) -> Iterator[str]:
@@ -68,3 +79,4 @@ def device_lines(device: DeviceConfig) -> Iterator[str]:
     yield from (toml_line(f"variables.{name}", value) for name, value in device.variables)
     yield toml_line("timeout_seconds", device.timeout_seconds)
     yield toml_line("allow_extractable", device.allow_extractable)
+    yield toml_line("part_bytes", device.part_bytes)

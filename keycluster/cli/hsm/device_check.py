@@ -9,7 +9,7 @@ import trio
 
 from keycluster.cli.common.node_setup import become_owner
 from keycluster.cli.common.output import CommandFailed, Output, printable
-from keycluster.cluster.wire.hsm_device_keys import DeviceKey
+from keycluster.cluster.wire.hsm_device_keys import LABEL_CHARS_MAX, DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.node.daemon.users import become_editor
 from keycluster.node.hsm.config import load_hsm_config
@@ -27,6 +27,8 @@ BATCH_S: Final = 0.1
 
 
 def check_device(options: argparse.Namespace, output: Output) -> None:
+    if not options.label.isprintable() or not 0 < len(options.label) <= LABEL_CHARS_MAX:
+        raise CommandFailed(f"a label has 1 to {LABEL_CHARS_MAX} printable characters", status=2)
     become_editor(options.config)  # The configuration names a library, which must not run as root.
     try:
         config = load_hsm_config(options.config)

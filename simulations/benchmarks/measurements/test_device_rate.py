@@ -2,6 +2,7 @@
 
 import os
 from contextlib import ExitStack
+from dataclasses import replace
 from statistics import median
 
 import pytest
@@ -17,6 +18,8 @@ pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason
 IN_FLIGHT, SECONDS, ROUNDS = 16, 1, 15
 PLAINTEXT = bytes(1_024)
 RATIO_MIN = 0.5
+GUIDE = {"part_bytes": 16_384}
+"""The settings that docs/hsm/device.md gives SoftHSM2."""
 
 
 async def encrypt_rate(endpoints, key):
@@ -38,7 +41,8 @@ async def encrypt_rate(endpoints, key):
 @pytest.mark.timeout(600)
 def test_encrypt_with_a_device_beside_without(tmp_path):
     with dev_region(tmp_path / "region", "--nodes", "1") as region, ExitStack() as stack:
-        site = DeviceSite(tmp_path, stack, {name: softhsm_device(tmp_path / f"{name}-device", "data") for name in "ab"})
+        devices = {name: replace(softhsm_device(tmp_path / f"{name}-device", "data"), **GUIDE) for name in "ab"}
+        site = DeviceSite(tmp_path, stack, devices)
         kms = region.boto3(region.node("n1"))
         _, store = site.create_store(region.endpoints_file, kms)
         site.run(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")

@@ -81,7 +81,7 @@ WITH_DEVICE = GOOD.replace('kind = "pkcs11"', 'kind = "software"\n[device]\ntoke
 
 
 def test_a_device_is_written_as_it_was_read() -> None:
-    config = parse(WITH_DEVICE.replace("[device]", "[device]\ntimeout_seconds = 60\nallow_extractable = true"))
+    config = parse(WITH_DEVICE.replace("[device]", "[device]\npart_bytes = 16\nallow_extractable = true"))
     assert (config.device.pin_file, config.device.allow_extractable) == (FOLDER / "pin", True)
     assert parse(write_hsm_config(config)) == config
 
@@ -93,6 +93,8 @@ def test_a_device_is_written_as_it_was_read() -> None:
         ('"pin"', '"hsm-a/pin"', "device.pin_file: it is inside the data directory"),
         ('"t"', f'"{"t" * 33}"', "device.token: .* 1 to 32 bytes"),
         ("[device]", "[device]\ntimeout_seconds = 61", "must be 1 to 60"),
+        ("[device]", "[device]\npart_bytes = 1000", "a multiple of 16"),
+        ("[device]", "[device]\npart_bytes = 16400", "up to 16384"),
         ("SOFTHSM2_CONF", '"A=B"', "device.variables"),
     ],
 )

@@ -186,7 +186,8 @@ class Device:
         return await _exchange(process, [CbcCall(self._last_key)], self._config.timeout_seconds) == [b""]
 
     async def _log_in(self, process: trio.Process, *, is_pin_in_doubt: bool) -> None:
-        login = LogIn(str(self._config.module), self._config.token, str(self._config.pin_file), is_pin_in_doubt)
+        config = self._config
+        login = LogIn(str(config.module), config.token, str(config.pin_file), is_pin_in_doubt, config.part_bytes)
         try:
             [result] = await _exchange(process, [login], LOGIN_S)
         except DeviceFailed:

@@ -5,7 +5,7 @@ import os
 import signal
 import time
 from collections.abc import Sequence
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 
@@ -23,7 +23,7 @@ from keycluster.node.hsm.token.device.messages import (
     Result,
 )
 from keycluster.node.hsm.token.pkcs11.module import ModuleUnfit, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.user_session import PART_BYTES, SessionError, UserSession, WrongPin
+from keycluster.node.hsm.token.pkcs11.user_session import SessionError, UserSession, WrongPin
 from keycluster.node.hsm.token.pkcs11.worker import main
 
 CHECK_IV: Final = bytes(range(AES_BLOCK_BYTES))
@@ -33,13 +33,20 @@ SLICE_S: Final = 0.25
 _ERRORS: Final = (SessionError, ModuleUnfit, Pkcs11Error)
 
 
+class _Encryption(NamedTuple):
+    iv: bytes
+    plaintext: bytes
+    ciphertext: bytes
+
+
 class DeviceWorker:
     _session: UserSession
+    _part_bytes: int
 
     def __init__(self) -> None:
         self._handles: dict[str, Sequence[int]] = {}
-        self._batch_keys: dict[DeviceKey, tuple[int, bytes]] = {}
-        """The keys that this batch has used, each with its handle and its ciphertext of `CHECK_PLAINTEXT`."""
+        self._batch_keys: dict[DeviceKey, tuple[int, list[_Encryption]]] = {}
+        """The keys that this batch has used, each with its handle and its encryptions. The first is the check."""
 
     def run_batch(self, calls: Sequence[Call]) -> list[Result]:
         """Tests each key before its first call by encrypting, and after the last call by decrypting.
@@ -59,9 +66,8 @@ class DeviceWorker:
                 break
 
         try:
-            for key, (handle, ciphertext) in self._batch_keys.items():
-                if self._session.cbc(handle, CHECK_IV, ciphertext, encrypts=False) != CHECK_PLAINTEXT:
-                    return [Failure(f"key {key.label!r} changed while it was in use")] * len(results)
+            for handle, (check, *encryptions) in self._batch_keys.values():
+                self._decrypt_back(handle, [*encryptions, check])
         except _ERRORS as error:
             return [Failure(str(error))] * len(results)
         return results
@@ -69,30 +75,51 @@ class DeviceWorker:
     def _run(self, call: Call) -> bytes:
         if isinstance(call, LogIn):
             self._session = UserSession(call.module, call.token, call.pin_file, is_pin_in_doubt=call.is_pin_in_doubt)
+            self._part_bytes = call.part_bytes
             return self._session.model.encode()
         if isinstance(call, Identify):
             return self._identify(call)
         if call.key not in self._batch_keys:
             self._batch_keys[call.key] = self._find(call.key)
-        handle, _ = self._batch_keys[call.key]
-        result = self._session.cbc(handle, call.iv, call.content, encrypts=call.encrypts)
-        # A fault in this one call would pass the check value, and the caller may then discard its only plaintext.
-        if call.encrypts and self._session.cbc(handle, call.iv, result, encrypts=False) != call.content:
-            raise SessionError("the device didn't decrypt its own ciphertext")
+        handle, encryptions = self._batch_keys[call.key]
+        result = self._cbc(handle, call.iv, call.content, encrypts=call.encrypts)
+        if call.encrypts:
+            encryptions.append(_Encryption(call.iv, call.content, result))
         return result
+
+    def _decrypt_back(self, handle: int, encryptions: Sequence[_Encryption]) -> None:
+        """A fault in one encryption would pass the check value, and its caller may then discard the only plaintext.
+
+        Each ciphertext follows its IV, so that CBC decrypts them all as one message, in few calls to the module.
+        """
+        joined = b"".join(each.iv + each.ciphertext for each in encryptions)
+        decrypted, start = self._cbc(handle, CHECK_IV, joined, encrypts=False), 0
+        for each in encryptions:
+            start += AES_BLOCK_BYTES
+            if not decrypted.startswith(each.plaintext, start):
+                raise SessionError("the device didn't decrypt its own ciphertext: it is faulty, or its key has changed")
+            start += len(each.plaintext)
+
+    def _cbc(self, handle: int, iv: bytes, content: bytes, *, encrypts: bool) -> bytes:
+        outputs = []
+        for start in range(0, len(content), self._part_bytes):
+            part = content[start : start + self._part_bytes]
+            outputs.append(self._session.cbc(handle, iv, part, encrypts=encrypts))
+            iv = (outputs[-1] if encrypts else part)[-AES_BLOCK_BYTES:]
+        return b"".join(outputs)
 
     def _labelled(self, label: str) -> Sequence[int]:
         if handles := self._session.find_keys(label):
             return handles
         raise SessionError(f"token {self._session.token!r} has no AES key labelled {label!r}")
 
-    def _find(self, key: DeviceKey) -> tuple[int, bytes]:
+    def _find(self, key: DeviceKey) -> tuple[int, list[_Encryption]]:
         handles = self._handles.pop(key.label, None) or self._labelled(key.label)
         for handle in handles:
-            ciphertext = self._session.cbc(handle, CHECK_IV, CHECK_PLAINTEXT, encrypts=True)
+            ciphertext = self._cbc(handle, CHECK_IV, CHECK_PLAINTEXT, encrypts=True)
             if _check_value(ciphertext) == key.check:
                 self._handles[key.label] = handles
-                return handle, ciphertext
+                return handle, [_Encryption(CHECK_IV, CHECK_PLAINTEXT, ciphertext)]
         raise SessionError(f"token {self._session.token!r} has another key under this label")
 
     def _identify(self, call: Identify) -> bytes:
@@ -109,10 +136,10 @@ class DeviceWorker:
             )
 
         # Decrypting from the second block tests the chaining too, and so finds a module that ignores the IV.
-        plaintext = CHECK_PLAINTEXT + os.urandom(PART_BYTES)
-        ciphertext = session.cbc(handle, CHECK_IV, plaintext, encrypts=True)
+        plaintext = CHECK_PLAINTEXT + os.urandom(self._part_bytes)
+        ciphertext = self._cbc(handle, CHECK_IV, plaintext, encrypts=True)
         first, rest = ciphertext[:AES_BLOCK_BYTES], ciphertext[AES_BLOCK_BYTES:]
-        if ciphertext == plaintext or session.cbc(handle, first, rest, encrypts=False) != plaintext[AES_BLOCK_BYTES:]:
+        if ciphertext == plaintext or self._cbc(handle, first, rest, encrypts=False) != plaintext[AES_BLOCK_BYTES:]:
             raise SessionError(f"the device's AES-CBC gives wrong results with key {label!r}")
         return _check_value(ciphertext[: len(CHECK_PLAINTEXT)])
 

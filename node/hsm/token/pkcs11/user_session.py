@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, TokenFlag
 from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import labelled_slots
@@ -12,8 +11,6 @@ from keycluster.node.hsm.token.pkcs11.structures import Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 
 PIN_BYTES_MAX: Final = 1_024
-PART_BYTES: Final = 1_024
-"""The most bytes in one AES-CBC call. Small devices take no more in one command."""
 _PIN_ERRORS: Final = (CKR.PIN_INCORRECT, CKR.PIN_INVALID, CKR.PIN_LEN_RANGE)
 
 
@@ -88,14 +85,9 @@ class UserSession:
 
     def cbc(self, key: int, iv: bytes, content: bytes, *, encrypts: bool) -> bytes:
         """Encrypts or decrypts whole blocks with AES-CBC, without padding."""
-        result = b""
-        for start in range(0, len(content), PART_BYTES):
-            part = content[start : start + PART_BYTES]
-            output = self.module.run_cipher(self.handle, key, part, Mechanisms.cbc(iv), encrypts=encrypts)
-            if len(output) != len(part):
-                raise SessionError(f"token {self.token!r} returned {len(output)} bytes of AES-CBC for {len(part)}")
-            result += output
-            iv = (output if encrypts else part)[-AES_BLOCK_BYTES:]
+        result = self.module.run_cipher(self.handle, key, content, Mechanisms.cbc(iv), encrypts=encrypts)
+        if len(result) != len(content):
+            raise SessionError(f"token {self.token!r} returned {len(result)} bytes of AES-CBC for {len(content)}")
         return result
 
 

@@ -61,16 +61,17 @@ async def until_usable(device):
             await trio.sleep(0.02)
 
 
-async def test_concurrent_and_cancelled_callers_get_their_own_standard_cbc(config):
+@pytest.mark.parametrize("part_bytes", [1_024, 16_384])
+async def test_concurrent_and_cancelled_callers_get_their_own_standard_cbc(config, part_bytes):
     async def round_trips(key, size):
-        plaintexts = [os.urandom(size) for _ in range(50)]
+        plaintexts = [os.urandom(size) for _ in range(20)]
         with trio.move_on_after(0.001):
-            await device.cbc([CbcCall(key, True, IV, bytes(size))] * 50)
+            await device.cbc([CbcCall(key, True, IV, bytes(size))] * 20)
         ciphertexts = await device.cbc([CbcCall(key, True, IV, each) for each in plaintexts])
         assert ciphertexts == [aes_cbc(key.label, each) for each in plaintexts]
         assert await device.cbc([CbcCall(key, False, IV, each) for each in ciphertexts]) == plaintexts
 
-    async with opened(device := device_of(config)), trio.open_nursery() as nursery:
+    async with opened(device := device_of(config, part_bytes=part_bytes)), trio.open_nursery() as nursery:
         assert await device.identify("a") == A
         for size in (16, 1_024, 1_040, CONTENT_BYTES_MAX):
             nursery.start_soon(round_trips, A, size)
@@ -110,9 +111,9 @@ async def test_another_key_under_the_label_fails_only_its_own_calls_until_it_ret
 async def test_a_ciphertext_that_does_not_decrypt_is_withheld(config, faults):
     faults.order("C_Decrypt", "garble")
     async with opened(device := device_of(config)):
-        faulty, intact = await device.cbc([CbcCall(A, True, IV, IV)] * 2)
+        [faulty] = await device.cbc([CbcCall(A, True, IV, IV)])
         assert "didn't decrypt its own" in str(faulty)
-        assert intact == aes_cbc("a", IV)
+        await until_usable(device)
 
 
 async def test_no_result_is_returned_if_the_key_changes_during_its_batch(config, faults):
@@ -120,8 +121,8 @@ async def test_no_result_is_returned_if_the_key_changes_during_its_batch(config,
     async with opened(device := device_of(config)):
         with pytest.raises(DeviceFailed, match="gives wrong results"):
             await device.identify("a")
-        for result in await device.cbc([CbcCall(A, True, IV, IV), CbcCall(A, False, IV, IV)]):
-            assert "changed while it was in use" in str(result)
+        [result] = await device.cbc([CbcCall(A, False, IV, IV)])
+        assert "its key has changed" in str(result)
 
 
 @pytest.mark.parametrize(("fault", "reason"), [("crash", "exited"), ("hang", "respond"), ("0x32", "DEVICE_REMOVED")])

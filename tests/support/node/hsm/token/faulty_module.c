@@ -5,7 +5,7 @@
  *     hang          the function tells its process's id through the pipe `hit`, and never returns
  *     crash         the process aborts
  *     slow          the function takes 20 ms longer
- *     garble        C_Decrypt succeeds with a wrong result, as with another key
+ *     garble        C_Decrypt succeeds with a wrong second block, or a wrong only block
  *     <number>      the function answers this code
  *
  * `ignored` with the number of an attribute orders that C_UnwrapKey leaves it out. `gcm` orders a fault of
@@ -73,7 +73,7 @@ static word C_Decrypt(word session, word input, word length, word output, word o
     word order = fault("C_Decrypt");
     if (order && order != GARBLE) return order;
     word code = module->functions[INDEX_C_Decrypt](session, input, length, output, output_length, f, g, h);
-    if (order && output) *(char *)output ^= 1;
+    if (order && output) ((char *)output)[length > 16 ? 16 : 0] ^= 1;
     return code;
 }
 
