@@ -42,7 +42,7 @@ RELEASED: Final[dict[str, dict[str, str]]] = {
         "seal.url seal.variables seal.timeout_seconds aws.certificate aws.private_key aws.names aws.proxies "
         "aws.drain_seconds audit.prices",
         HSM: "seal.name seal.command seal.module seal.key seal.pin_file seal.endpoints seal.region seal.url "
-        "seal.variables seal.timeout_seconds metrics.listen metrics.tls metrics.connections_max",
+        "seal.token seal.variables seal.timeout_seconds metrics.listen metrics.tls metrics.connections_max",
     },
 }
 """The settings that each release added. None may be removed, because later releases must accept older files."""
@@ -123,7 +123,7 @@ def settings(tables: Mapping[str, type[Struct]]) -> Iterator[str]:
     """Yields the name of every setting, qualified by its table, such as `aws.tls`."""
     for place, table in tables.items():
         for field in msgspec.structs.fields(table):
-            if field.encode_name not in tables:
+            if place or field.encode_name not in tables:
                 yield f"{place}.{field.encode_name}".removeprefix(".")
 
 
@@ -143,7 +143,7 @@ def _tables(kind: str, tables: Mapping[str, type[Struct]], defaults: dict[str, A
         texts = _docstrings(table)
         for field in msgspec.structs.fields(table):
             name = field.encode_name
-            if name in tables:
+            if not place and name in tables:
                 continue
             default = "required" if field.required or name in given else _default(name, values)
             since = _since(kind, f"{place}.{name}".removeprefix("."))
