@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import date
 from itertools import groupby
@@ -12,7 +13,6 @@ from keycluster.node.audit.summaries import builder, layout
 from keycluster.node.audit.summaries.builder import DaySummaryBuilder, FileSummaryBuilder
 from keycluster.node.audit.summaries.content import Section, checksum, encode_summary
 from keycluster.node.audit.summaries.layout import base_name, folder_of
-from keycluster.node.audit.summaries.positions import Positions
 from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.sources import RECORDS, FileTooLarge, Source, Span, spans_of
 from keycluster.node.audit_tools.reading.summaries import (
@@ -53,7 +53,8 @@ def days_of(source: Source, *, first: date | None, last: date | None, region: st
     spans = [
         span for span in spans_of(source, RECORDS, first=first, last=last) if region in ("", span.prefix.split("/")[3])
     ]
-    files = (TrailFile(source, name, newest) for name in source.names(spans) if (newest := newest_in(name)))
+    names = (name for name in source.names(spans) if layout.day_prefix(name) == layout.day_prefix_in(folder_of(name)))
+    files = (TrailFile(source, name, newest) for name in names if (newest := newest_in(name)))
     return (list(day) for _, day in groupby(files, lambda file: folder_of(file.name)))
 
 
@@ -129,7 +130,7 @@ def merged(
     for file in files:
         if file.name not in covered and building.memory <= memory_bytes:
             reporter.reads(file)
-            counted = Positions(reader.counted)
+            counted = deepcopy(reader.counted)
             try:
                 pieces = list(reader.summarise(file, file.parts()))
             except (DamagedFile, FileNotFoundError, FileTooLarge) as error:

@@ -39,6 +39,17 @@ def log_folder_of(summary_name: str) -> str:
     return f"AWSLogs/{account}/CloudTrail/{rest}"
 
 
+def day_prefix(log_name: str) -> str:
+    """Returns the start of a log file's base name, which gives its account, region and day."""
+    return base_name(log_name).rpartition("_")[0][: -len("HHMMZ")]
+
+
+def day_prefix_in(log_folder: str) -> str:
+    """Returns the `day_prefix` of the log files that belong in a day's directory."""
+    _, account, kind, region, *day = log_folder.split("/")
+    return f"{account}_{kind}_{region}_{''.join(day)}T"
+
+
 def file_summary_name(log_name: str) -> str:
     minute_and_mark = base_name(log_name).split("_", 3)[3].removesuffix(".json.gz")
     return f"{summary_folder(folder_of(log_name), OF_FILES)}{minute_and_mark}{SUFFIX}"

@@ -66,25 +66,31 @@ class SummaryCheck:
         return False
 
     def finish(self, whole_from: datetime) -> list[Finding]:
-        """Checks the day summaries all of whose log files were read, and returns all findings. Raises OSError.
+        """Checks the summaries of every day of which a log file was read, and returns all findings. Raises OSError.
 
         Files before `whole_from` may have expired.
         """
-        for files in by_folder(self._confirmed):
-            is_whole = files[0].newest.replace(hour=0, minute=0, second=0, microsecond=0) >= whole_from
-            for name, stored in _day_summaries(files[0].source, folder_of(files[0].name)):
-                covered = [file for file in files if file.name in stored.names]
-                if len(covered) == len(stored.names):
-                    expected = merged(
-                        covered, Silent(), memory_bytes=math.inf, trusts=self._confirmed.__getitem__
-                    ).finish()
-                    if not _agrees(stored, *expected):
-                        self._findings.append(Finding(name, CONTRADICTS))
-                # A search for an alias doesn't list old days (`lookup/link_index.py`), so it would use a forgery that
-                # escapes the comparison by naming a made-up file. The day is listed again, because files may be new.
-                elif is_whole and stored.names.difference(files[0].source.names([Span(folder_of(files[0].name))])):
+        for read in by_folder(self._confirmed):
+            source, folder = read[0].source, folder_of(read[0].name)
+            is_whole = read[0].newest.replace(hour=0, minute=0, second=0, microsecond=0) >= whole_from
+            for name, stored in _day_summaries(source, folder):
+                if stored.names.issubset(source.names([Span(folder)])):
+                    self._check_day(source, name, stored)
+                elif is_whole:
+                    # A search for an alias doesn't list old days (`lookup/link_index.py`), so it would use a forgery
+                    # that escapes the comparison by naming a made-up file.
                     self._findings.append(Finding(name, COVERS_MISSING, is_damage=False))
         return self._findings
+
+    def _check_day(self, source: Source, name: str, stored: StoredSummary) -> None:
+        """Takes the day's files outside the verified period from their file summaries, which other periods verify.
+
+        Skipping such a day instead would let a daily verification of the last 28 hours skip every day.
+        """
+        files = [TrailFile(source, one, newest) for one in sorted(stored.names) if (newest := newest_in(one))]
+        expected = merged(files, Silent(), memory_bytes=math.inf, trusts=lambda file: self._confirmed.get(file, True))
+        if not _agrees(stored, *expected.finish()):
+            self._findings.append(Finding(name, CONTRADICTS))
 
 
 def _day_summaries(source: Source, folder: str) -> Iterator[tuple[str, StoredSummary]]:

@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Final
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
+from keycluster.node.audit.summaries.layout import day_prefix_in
 from keycluster.node.audit_tools.reading.files import DATED, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, Source, Span
 
@@ -43,7 +44,7 @@ class AccountFiles:
         return self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}")
 
     def names_in(self, folder: str) -> list[str]:
-        start = f"{folder}{self._start}{folder.removeprefix(self._folder).replace('/', '')}T"
+        start = folder + day_prefix_in(folder)
         return [name for name in self.source.names([Span(folder)]) if name.startswith(start)][::-1]
 
     def start(self) -> datetime | None:

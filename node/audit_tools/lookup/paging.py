@@ -39,8 +39,8 @@ class TotalsCursor(Struct, frozen=True, array_like=True):
     """Only files whose tails sort before this are new to the search."""
     pending: list[str] = []
     """The tails of the other files that are still to be added, newest first."""
-    positions: list[ChainRange] = []
-    """The records that have been counted."""
+    positions: dict[str, list[ChainRange]] = {}
+    """The part of `SummaryReader.counted` that is about the last day read."""
     split: SplitStep | None = None
 
 

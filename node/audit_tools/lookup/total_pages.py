@@ -4,6 +4,7 @@ A page takes *steps* until its time is up. A step adds up either a day's summary
 """
 
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from hashlib import sha256
 from typing import Final
 
@@ -55,9 +56,8 @@ class TotalsPage:
         self._effort = effort
         self._counted = counted
         self._unreadable = UnreadableFiles()
-        self._reader = SummaryReader(
-            totals.sections, self._unreadable, period=query.period, uses_stored=uses_summaries, counted=cursor.positions
-        )
+        self._reader = SummaryReader(totals.sections, self._unreadable, period=query.period, uses_stored=uses_summaries)
+        self._reader.counted.update((day, Positions(ranges)) for day, ranges in cursor.positions.items())
         self._callers = CallerPage(paging.PAGE_BYTES_MAX)
 
     def response(self) -> LookupEventsResponse:
@@ -105,7 +105,7 @@ class TotalsPage:
 
     def _day_step(self, day: list[TrailFile], in_period: list[TrailFile]) -> bool:
         """Returns False, and has no effect, if the day has no usable summary."""
-        positions, counted = Positions(self._reader.counted), self._counted.total
+        positions, counted = deepcopy(self._reader.counted), self._counted.total
         summaries = [summary for folder in by_folder(day) for summary in self._reader.of_day(folder)]
         covered = {name for summary in summaries for name in summary.names}
         pending = [self._files.tail(file) for file in in_period if file.name not in covered]
@@ -165,9 +165,16 @@ class TotalsPage:
             self.cursor = replace(self.cursor, split=SplitStep(step, after))
             self._counted.total = counted_before
 
-    def _recent_positions(self) -> list[ChainRange]:
-        """Keeps the ranges that grew last: a redelivered record is in a file of about the same time."""
-        ages = {one: age for age, one in enumerate(self.cursor.positions)}
-        recent = sorted(self._reader.counted, key=lambda one: ages.get(one, -1))[:RANGES_MAX]
-        self._reader.counted = Positions(recent)
+    def _recent_positions(self) -> dict[str, list[ChainRange]]:
+        """Keeps the oldest day's ranges that grew last: a redelivered record is in a file of about the same time."""
+        counted = self._reader.counted
+        oldest = min((prefix.rpartition("_")[2] for prefix in counted), default="")
+        prefixes = [prefix for prefix in counted if prefix.endswith(oldest)]  # An operator's search has two trails.
+        ages = {one: age for ranges in self.cursor.positions.values() for age, one in enumerate(ranges)}
+        recent = {
+            prefix: sorted(counted[prefix], key=lambda one: ages.get(one, -1))[: RANGES_MAX // len(prefixes)]
+            for prefix in prefixes
+        }
+        counted.clear()
+        counted.update((prefix, Positions(ranges)) for prefix, ranges in recent.items())
         return recent

@@ -40,7 +40,7 @@ from keycluster.node.audit.summaries.content import (
     records_lines,
 )
 from keycluster.node.audit.summaries.layout import base_name, folder_of
-from keycluster.node.audit.summaries.positions import ChainRange, Positions
+from keycluster.node.audit.summaries.positions import Positions
 from keycluster.node.audit_tools.reading.events import (
     Additional,
     Chain,
@@ -173,9 +173,13 @@ class StoredSummary:
         self.header, self._sections = decode_summary(source.read(name, OBJECT_BYTES_MAX))
         self.names = {self._folder + file.name for file in self.header.files}
         """The full names of its log files."""
-        first = self.header.files[0].name
-        if "/" in first or newest_in(first) is None or not first.startswith(f"{name.split('/')[1]}_"):
-            raise DamagedSummary("it isn't about its account's log files")
+        # `audit verify` reads only the day's log files. A forgery that named any other object would escape it.
+        day = layout.day_prefix_in(self._folder)
+        pattern = re.compile(rf"{re.escape(day)}(?:[01]\d|2[0-3])[0-5]\dZ_[^_/]+\.json\.gz", re.ASCII)
+        if not newest_in(self.header.files[0].name) or not all(
+            pattern.fullmatch(one.name) for one in self.header.files
+        ):
+            raise DamagedSummary("it isn't about its day's log files")
 
     def load(self, sections: Collection[Section] = frozenset(Section)) -> Summary:
         loaded = {}
@@ -199,10 +203,11 @@ class SummaryReader:
         *,
         period: Period = ALWAYS,
         uses_stored: bool = True,
-        counted: Iterable[ChainRange] = (),
     ) -> None:
-        """Only calls in `period` are counted. To continue another reader's work, pass its `counted`."""
-        self.counted = Positions(counted)
+        """Only calls in `period` are counted."""
+        self.counted = defaultdict[str, Positions](Positions)
+        """The positions that have been counted, by `layout.day_prefix`: a redelivered record is in a file of the same
+        day. With one set for all, a forged summary of an unverified day could claim a verified day's records."""
         self._sections = frozenset(sections)
         self._reporter = reporter
         self._seconds = range(math.ceil(period.begin.timestamp()), math.ceil(period.end.timestamp()))
@@ -257,7 +262,8 @@ class SummaryReader:
             return None
         try:
             stored, sections = StoredSummary(source, name), self._sections
-            if not stored.names <= files.keys() or self.counted.overlaps(stored.header.chains):
+            counted = self.counted[layout.day_prefix(stored.header.files[0].name)]
+            if not stored.names <= files.keys() or counted.overlaps(stored.header.chains):
                 return None
             if stored.header.read_times is not None and sections & COUNTED:
                 first, last = stored.header.read_times
@@ -271,14 +277,10 @@ class SummaryReader:
             return None
         except UNUSABLE:
             return None
-        self.counted.update(stored.header.chains)
+        counted.update(stored.header.chains)
         for covered in summary.names:
             self._reporter.reads(files[covered])
         return summary
-
-    def has_counted(self, event: Event) -> bool:
-        """Whether a summary that this reader has yielded covers the record. For callers that scan files themselves."""
-        return self.counted.has(event.chain.incarnation, event.recipient_account_id, event.chain.number)
 
     def scan(self, file: TrailFile) -> Iterator[Summary]:
         """Summarises a log file from its records, and reports it if it can't be read."""
@@ -303,7 +305,7 @@ class SummaryReader:
 
     def _begin(self, file: TrailFile) -> FileSummaryBuilder:
         seconds = self._seconds if self._sections & COUNTED else range(0)
-        return FileSummaryBuilder(day_number(file), skipped=self.counted, seconds=seconds)
+        return FileSummaryBuilder(day_number(file), skipped=self.counted[layout.day_prefix(file.name)], seconds=seconds)
 
     def _finish(self, file: TrailFile, building: FileSummaryBuilder) -> Summary:
         header, sections = building.finish(base_name(file.name))
@@ -312,7 +314,7 @@ class SummaryReader:
             summary = Summary.of(file.source, folder_of(file.name), header, wanted)
         except DamagedSummary as damage:
             raise DamagedFile(f"it can't be summarised: {damage}") from None
-        self.counted.update(header.chains)
+        self.counted[layout.day_prefix(file.name)].update(header.chains)
         return summary
 
 

@@ -24,7 +24,13 @@ from keycluster.node.audit.lookup_service import TrailLookup
 from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin, RoleSession
 from keycluster.node.audit.summaries import builder
 from keycluster.node.audit.summaries.builder import DAY_S
-from keycluster.node.audit.summaries.content import Section, compressed_line, decode_summary, encode_summary
+from keycluster.node.audit.summaries.content import (
+    DamagedSummary,
+    Section,
+    compressed_line,
+    decode_summary,
+    encode_summary,
+)
 from keycluster.node.audit.summaries.positions import ChainRange, Positions
 from keycluster.node.audit_tools import summarising
 from keycluster.node.audit_tools.checking.files import TrailFiles
@@ -36,7 +42,7 @@ from keycluster.node.audit_tools.reading.events import SeenEvents, decode_events
 from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files, read_parts
 from keycluster.node.audit_tools.reading.query import Query
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.summaries import SummaryReader
+from keycluster.node.audit_tools.reading.summaries import StoredSummary, SummaryReader
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
 from keycluster.node.audit_tools.summarising import Silent, Written
 from keycluster.node.system.helper_process import open_helper
@@ -263,11 +269,38 @@ def test_a_made_up_file_does_not_exempt_a_summary_from_verification(trail):
     summarise(trail)
     (path,) = paths(trail, "days-1")
     header, sections = decode_summary(path.read_bytes())
-    path.write_bytes(
-        encode_summary(replace(header, files=[*header.files, replace(header.files[0], name="x")]), sections)
-    )
+    made_up = replace(header.files[0], name=header.files[0].name.replace(".json", "X.json"))
+    path.write_bytes(encode_summary(replace(header, files=[*header.files, made_up]), sections))
     assert contradictions(trail, COVERS_MISSING) == [path]
     assert contradictions(trail, COVERS_MISSING, since=datetime.fromtimestamp(DAY * DAY_S + 900, UTC)) == []
+
+
+@pytest.mark.parametrize("name", ["x.new", f"{ACCOUNT}_CloudTrail_{REGION}_20200101T0000Z_A.json.gz"])
+def test_a_summary_is_unusable_if_it_names_a_file_that_verification_would_not_read(trail, name):
+    summarise(trail)
+    (path,) = paths(trail, "days-1")
+    header, sections = decode_summary(path.read_bytes())
+    files = [*header.files, replace(header.files[0], name=name)]
+    path.write_bytes(encode_summary(replace(header, files=files), sections))
+    with pytest.raises(DamagedSummary):
+        StoredSummary(DirectorySource(trail), str(path.relative_to(trail)))
+
+
+def test_a_forged_summary_hides_no_call_of_another_day(trail):
+    summarise(trail)
+    (path,) = paths(trail, "days-1")
+    header, sections = decode_summary(path.read_bytes())
+    path.write_bytes(encode_summary(replace(header, chains=[replace(header.chains[0], last=9_999)]), sections))
+    deliver(trail, 3_001, 3_020)
+    assert objects_read(trail) == {"days-1": 1, "files-1": 1}
+
+
+def test_a_day_summary_is_verified_although_the_period_begins_within_its_day(trail):
+    summarise(trail)
+    (path,), since = paths(trail, "days-1"), datetime.fromtimestamp(DAY * DAY_S + 900, UTC)
+    assert contradictions(trail, since=since) == []
+    path.write_bytes(encode_summary(*FORGERIES["a count"](*decode_summary(path.read_bytes()))))
+    assert contradictions(trail, since=since) == [path]
 
 
 def test_verification_follows_a_forgery_into_the_merge_and_ignores_compression(trail, capsys):
