@@ -23,6 +23,7 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey, DeviceKey
 from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
+from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.custody.backup_format import read_backup
 from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup
 from keycluster.node.hsm.officer.journal import entry_for
@@ -40,6 +41,9 @@ from tests.support.node.hsm.custody import (
 )
 from tests.support.node.hsm.kmip.kmip_cluster import in_thread
 from tests.support.node.hsm.token.devices import copy_device, key_value, put_keys, softhsm_device
+from tests.support.processes import start_node
+from tests.support.released import released_python
+from tests.support.waiting import wait_for
 
 OLD, NEW = b"o" * 16, b"n" * 16
 FIRST, SECOND = DeviceKey("first", bytes(16)), DeviceKey("second", bytes(16))
@@ -272,3 +276,26 @@ def test_the_journal_overrides_a_backup_only_with_a_later_device_key(earlier, la
     backup = SimpleNamespace(records=[Fact(FactKind.DEVICE_KEY, b"cluster", 1, "a", msgspec.msgpack.encode(FIRST))])
     journal = [entry_for(AdoptDeviceKey(key), 0) for key in (*earlier, *later)]
     assert RestorePlan(backup, journal[len(earlier) :], journal=journal).later_device_key() == expected
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+async def test_a_downgraded_member_starts_only_without_material_that_needs_a_device_key(tmp_path):
+    def output_of_start():
+        path, log = tmp_path / "b.toml", tmp_path / "b.log"
+        path.write_text(write_hsm_config(cluster.configs[1]))
+        log.unlink(missing_ok=True)
+        with start_node(path, is_hsm=True, log=log, program=(released_python("0.5.0"), "-m", "keycluster")) as node:
+            wait_for(lambda: node.poll() is not None or "is up" in log.read_text())
+        return log.read_text()
+
+    async with device_cluster(tmp_path, None) as cluster:
+        await cluster.stop(1)
+        assert "is up" in await in_thread(output_of_start)
+        await cluster.cut(0, 1)
+        await cluster.start(1)
+        a, b = (cluster.running[place].sharing for place in (0, 1))
+        await a.set_device_key(FIRST, entropy=cluster.environment.entropy)
+        await a.new_key(NEW, request_id=b"", made_at=0)
+        await b.learn(list(a.keys[NEW].values()))  # Without the adoption's record, which 0.5.0 can't even decode.
+    assert "doesn't match its check value" in await in_thread(output_of_start)
