@@ -30,7 +30,7 @@ class DeviceKey(HsmMessage, frozen=True, gc=False):
         return f"{self.label!r} ({self.check[:4].hex()})"
 
 
-class FindDeviceKey(HsmRequest, frozen=True, gc=False):
+class ReadDeviceKey(HsmRequest, frozen=True, gc=False):
     """Asks a member whether it could adopt the key with this label in its device."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER, HsmRole.MEMBER)
@@ -76,6 +76,6 @@ class DeviceKeyState(HsmMessage, frozen=True, gc=False):
 
 
 DEVICE_KEY_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
-    FindDeviceKey: DeviceKeyFound,
+    ReadDeviceKey: DeviceKeyFound,
     AdoptDeviceKey: Spread,
 }

@@ -19,7 +19,7 @@ from keycluster.cluster.wire.hsm_device_keys import (
     DeviceKey,
     DeviceKeyFound,
     DeviceKeyState,
-    FindDeviceKey,
+    ReadDeviceKey,
 )
 from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.hsm.custody.device_agreement import FIND_S_MAX, agreed_key
@@ -36,7 +36,7 @@ def adopt(options: argparse.Namespace, output: Output) -> int:
 
     async def find(officer: Officer, _known: KnownCluster, _environment: Environment) -> DeviceKey:
         async with upgraded_link(officer, since=hsm_features.DEVICE_KEYS.since):
-            request, deadline = FindDeviceKey(options.label), trio.current_time() + FIND_S_MAX
+            request, deadline = ReadDeviceKey(options.label), trio.current_time() + FIND_S_MAX
             found = await officer.ask_each(lambda link: link.ask(request, DeviceKeyFound, deadline=deadline))
         return agreed_key(found.received, [member.node for member in officer.members])
 

@@ -13,7 +13,7 @@ from keycluster.cluster.wire.hsm_device_keys import (
     DeviceKeyFound,
     DeviceKeyState,
     DeviceKeyStatus,
-    FindDeviceKey,
+    ReadDeviceKey,
 )
 from keycluster.node.hsm.client_session import Handler
 from keycluster.node.hsm.custody.device_agreement import FIND_S_MAX, agreed_key
@@ -56,7 +56,7 @@ class DeviceKeys:
         """Whether each needed device key encrypts, as of the record with the sequence number `_place`."""
         self._keys_without_current = 0
         self.handlers: dict[type[HsmRequest], Handler] = {
-            FindDeviceKey: lambda _client, request, _: self._find(request.label),
+            ReadDeviceKey: lambda _client, request, _: self._find(request.label),
             AdoptDeviceKey: lambda _client, request, _: self._adopt(request.key),
         }
 
@@ -90,7 +90,7 @@ class DeviceKeys:
         await require_version(state, others, "a device key", version=hsm_features.DEVICE_KEYS.since)
         # Only a polled member counts as reached. Otherwise an earlier adoption there could supersede this one.
         polled = await others.catch_up_with(state.others())
-        found = await others.ask(FindDeviceKey(key.label), DeviceKeyFound, only=polled, timeout_s=FIND_S_MAX)
+        found = await others.ask(ReadDeviceKey(key.label), DeviceKeyFound, only=polled, timeout_s=FIND_S_MAX)
         found[state.me.node] = await self._find(key.label)
         if (actual := agreed_key(found, state.azs())) != key:
             raise HsmRefusal(HsmCode.INVALID, f"nothing was adopted: the devices have {actual}, not {key}")

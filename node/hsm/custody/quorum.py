@@ -33,7 +33,7 @@ from keycluster.cluster.wire.hsm_custody import (
     SubmitApprovals,
 )
 from keycluster.cluster.wire.hsm_device_keys import (
-    FindDeviceKey,
+    ReadDeviceKey,
 )
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
@@ -59,7 +59,7 @@ from keycluster.node.hsm_protocol.facts import content_of, supersedes
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
     SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey, ReadAccessRecords, RelayAccessRecords, ReadRotation,
-    ContinueRotation, ConfirmBackup, FindDeviceKey,
+    ContinueRotation, ConfirmBackup, ReadDeviceKey,
 )  # fmt: skip
 """The requests that need no approval. `ReadBackup` continues an approved backup, and `WrapMaskingKey` wraps only to the
 transport key in an approved member record. `RelayAccessRecords` carries only what a member has approved and signed.

@@ -25,7 +25,7 @@ from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
 from keycluster.cluster.wire.hsm_device_keys import (
     AdoptDeviceKey,
     DeviceKey,
-    FindDeviceKey,
+    ReadDeviceKey,
 )
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.node.hsm_protocol.facts import content_of
@@ -71,7 +71,7 @@ _READS: Final = (
     hsm.ListKeys, hsm_applications.ListCryptoUsers, hsm_applications.ListObjects, hsm_custody.BeginBackup,
     hsm_custody.ReadBackup, hsm_custody.ReadCustody, hsm_custody.RequestChallenge, hsm_custody.SubmitApprovals,
     hsm_officer.DescribeKeys, hsm_officer.ReadAccessRecords, hsm_officer.ReadFacts, hsm_officer.ReadLog,
-    hsm_officer.ReadStatus, hsm_rotation.ReadRotation, FindDeviceKey,
+    hsm_officer.ReadStatus, hsm_rotation.ReadRotation, ReadDeviceKey,
 )  # fmt: skip
 _GRANTS: Final = (
     hsm_applications.EnableApplications,
