@@ -381,7 +381,7 @@ async def test_keys_that_an_absent_and_a_removed_member_acknowledged_await_the_o
         # Even if the exposed material comes first, it only decrypts.
         materials = returned.sharing.keys[LATER]
         returned.sharing.keys[LATER] = dict(sorted(materials.items(), key=lambda item: masking_generation(item[1])))
-        use = await returned.keys._prepare(Encrypt(LATER, b"secret", b""))
+        _, (use, _) = await returned.keys._prepare(Encrypt(LATER, b"secret", b""))
         assert masking_generation(materials[use.key]) == 1
 
 
