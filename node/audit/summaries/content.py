@@ -112,11 +112,6 @@ class Target(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
     target_key_id: str | None = None
     alias_name: str | None = None
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        asked = (self.key_id, self.source_key_id, self.destination_key_id, self.target_key_id, self.alias_name)
-        return (*self.keys, *filter(None, asked))
-
 
 class Reads(Struct, rename="camel", frozen=True):
     """The counted calls, with one row for each kind, caller and target. It is stored by column, which decodes fastest.

@@ -108,16 +108,16 @@ class QueryFilter:
         self._errors = _parsed(error_codes_named, question.error)
         self._caller = _caller_filter(question.caller) if question.caller else None
         self._resource = resource_named(question.resource) if question.resource else None
-        self._key = _fold(question.key)
+        self._key = fold(question.key)
         self._short_key = short_name(self._key)
-        self._keys = frozenset(_located(_fold(arn)) for arn in question.keys)
+        self._keys = frozenset(_located(fold(arn)) for arn in question.keys)
         self.first = max(0, math.ceil(question.period.begin.timestamp()))
         self.last = min(NEVER - 86_400, math.ceil(question.period.end.timestamp()) - 1)
         """The period in whole Unix seconds, inclusive."""
         self.words = list(self._exact_words())
         """The prefilter: a matching record's JSON contains one string from each tuple."""
         self.folded_words = [
-            tuple(_as_in_json(_fold(word)) for word in choices)
+            tuple(_as_in_json(fold(word)) for word in choices)
             for choices in self._folded_words()
             if len(choices) <= CHOICES_MAX
         ]
@@ -194,12 +194,12 @@ class QueryFilter:
 
     def _names_key_of_alias(self, event: Event) -> bool:
         place = event.aws_region, event.recipient_account_id
-        return bool(self._keys) and any(_located(_fold(name), place) in self._keys for name in event.key_names())
+        return bool(self._keys) and any(_located(fold(name), place) in self._keys for name in event.key_names())
 
     def _names_key(self, event: Event) -> bool:
         """Whether the record refers to the key. A key id or alias also matches its ARN, and vice versa."""
         short = self._short_key
-        names = set(map(_fold, event.key_names()))
+        names = set(map(fold, event.key_names()))
         if short == self._key:
             return short in names or any(short_name(name) == short for name in names)
         _, _, region, account, _ = Arn.of(self._key)
@@ -234,7 +234,7 @@ def _caller_filter(text: str) -> CallerFilter:
     try:
         return caller_named(text)
     except NeverMatches:
-        return CallerFilter(principals=(text.lower(),), identifier=text.lower(), word=_fold(text))
+        return CallerFilter(principals=(text.lower(),), identifier=text.lower(), word=fold(text))
 
 
 def _contains(text: bytes, words: Iterable[tuple[bytes, ...]]) -> bool:
@@ -246,7 +246,7 @@ def _contains_folded(text: bytes, choices: tuple[bytes, ...]) -> bool:
     return any(_contains(text[at : at + size].lower(), [choices]) for at in range(0, len(text), FOLD_BYTES_MAX))
 
 
-def _fold(text: str) -> str:
+def fold(text: str) -> str:
     """Lower-cases only ASCII letters, as `bytes.lower` does with a file's JSON."""
     return text.lower() if text.isascii() else text.encode().lower().decode()
 

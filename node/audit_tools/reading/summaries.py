@@ -29,11 +29,9 @@ from keycluster.node.audit.summaries.content import (
     OBJECT_BYTES_MAX,
     DamagedSummary,
     Header,
-    Kind,
     Minutes,
     Reads,
     Section,
-    Target,
     checksum,
     decode_counts,
     decode_summary,
@@ -124,20 +122,6 @@ class Summary:
                         reporter.cannot_read(file, str(damage))
             except DamagedSummary as damage:  # Its checksum was right, so it was written like this.
                 reporter.cannot_read(self.file(self.header.files[0].name), f"its summary is invalid: {damage}")
-
-    def rows(
-        self, *, kind: Callable[[Kind], bool] | None = None, target: Callable[[Target], bool] | None = None
-    ) -> Iterator[CountedRow]:
-        """Yields the counted calls whose kind and target pass these tests. Each test runs once for each value."""
-        reads = self.reads
-        numbers: Sequence[int] = range(len(reads.calls))
-        if target is not None:
-            targets = list(map(target, reads.targets))
-            numbers = [row for row, index in enumerate(reads.target) if targets[index]] if any(targets) else ()
-        if kind is not None:
-            kinds = list(map(kind, reads.kinds))
-            numbers = [row for row in numbers if kinds[reads.kind[row]]] if any(kinds) else ()
-        return map(self.row, numbers)
 
     def row(self, row: int) -> CountedRow:
         reads = self.reads

@@ -1,16 +1,20 @@
 """Applies a search's filters to summaries. Their rows name no session, and no event but the last."""
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
 from typing import Final
 
-from keycluster.node.audit.summaries.content import EVENT_SECTIONS, Section
+import msgspec
+
+from keycluster.node.audit.summaries.content import EVENT_SECTIONS, Section, Target
 from keycluster.node.audit_tools.reading.attributes import RESOURCE_NAME
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.filters import caller_named, short_name
-from keycluster.node.audit_tools.reading.query import Query, QueryFilter
+from keycluster.node.audit_tools.reading.query import Query, QueryFilter, fold
 from keycluster.node.audit_tools.reading.summaries import CountedRow, Summary
 
+_JSON: Final = msgspec.json.Encoder()
 _OF_OPERATION: Final = ("EventName", "EventSource", "ReadOnly")
 _NOT_IN_ROWS: Final = ("AccessKeyId", "EventId", "Username")
 """The lookup attributes that depend only on a call's operation, and those that a row may lack."""
@@ -51,22 +55,19 @@ class SummaryFilter:
         )
         self._target = QueryFilter(Query(key=query.key, keys=query.keys, attributes=attributes))
         names = (query.key, *query.keys) if query.key else [text for name, text in attributes if name == RESOURCE_NAME]
-        self._key_endings = tuple(short_name(name.lower()) for name in names)
+        self._key_endings = [_JSON.encode(short_name(fold(name)))[1:] for name in names]
+        """JSON strings without their opening quote, in lower case."""
 
     def rows(self, summary: Summary) -> Iterator[CountedRow]:
         """Yields the rows that may have matching calls in the period."""
         if Section.READS not in self.sections:
             return
         reads = summary.reads
-        rows = _passing(summary, range(len(reads.calls)), reads.kind, self._kind.matches_at_any_time)
-        if rows and self._key_endings:
-            named = {
-                index
-                for index, target in enumerate(reads.targets)
-                for name in target.names
-                if name.lower().endswith(self._key_endings)
-            }
-            rows = [row for row in rows if reads.target[row] in named]
+        rows: Sequence[int] = range(len(reads.calls))
+        if self._key_endings:
+            named = _targets_with(self._key_endings, reads.targets)
+            rows = [row for row, target in enumerate(reads.target) if target in named]
+        rows = _passing(summary, rows, reads.kind, self._kind.matches_at_any_time)
         if self.query.caller or self.query.untraced:
             rows = _passing(summary, rows, reads.caller, self._may_be_by_caller)
         for row in rows:
@@ -83,6 +84,14 @@ class SummaryFilter:
         origin = [one.type for one in event.chain.session_origin]
         is_from_token = origin[:1] == ["WebIdentityUser"] and set(origin[1:]) <= {"Role"}
         return self._names_session or (bool(self.query.sessions) and not is_from_token)
+
+
+def _targets_with(words: Sequence[bytes], targets: Sequence[Target]) -> set[int]:
+    """Returns the indexes of the targets whose JSON has any of the words. A loop over them would be far slower."""
+    lines, found = _JSON.encode_lines(targets).lower(), set[int]()
+    for word in words:
+        found.update(accumulate(before.count(b"\n") for before in lines.split(word)[:-1]))
+    return found
 
 
 def _passing(summary: Summary, rows: Sequence[int], column: list[int], test: Callable[[Event], bool]) -> list[int]:

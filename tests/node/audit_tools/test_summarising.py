@@ -115,6 +115,10 @@ def count(decoded, seen, period):
     return found
 
 
+def rows_of(summary):
+    return map(summary.row, range(len(summary.reads.calls)))
+
+
 def objects_read(root, period=ALWAYS):
     """Asserts that summaries give the counts of a scan, and returns the objects that this took."""
 
@@ -124,7 +128,7 @@ def objects_read(root, period=ALWAYS):
     source, seen, found = NotingSource(root), SeenEvents(), Counter()
     for summary in SummaryReader(set(Section), Silent(), period=period).read(list_files([source])):
         found += count(summary.records(decode, Silent()), seen, period)
-        for row in summary.rows():
+        for row in rows_of(summary):
             found[row.event.event_name, row.event.key] += row.event.calls
         assert sum(sum(calls.values()) for _, calls in summary.minutes) == sum(summary.reads.calls)
     assert found == count(read_parts(list_files([DirectorySource(root)]), decode, Silent()), SeenEvents(), period)
@@ -142,8 +146,8 @@ def test_a_merged_day_is_one_object_with_a_row_for_each_role_key_and_operation(t
     assert (summarise(trail), summarise(trail)) == (Written(days=1), Written())
     assert objects_read(trail) == {"days-1": 1}
     (summary,) = SummaryReader({Section.READS}, Silent()).read(list_files([DirectorySource(trail)]))
-    assert [row.event.user_identity.name for row in summary.rows()] == ["assumed-role/app/"] * 4
-    for row in summary.rows():
+    assert [row.event.user_identity.name for row in rows_of(summary)] == ["assumed-role/app/"] * 4
+    for row in rows_of(summary):
         alike = [one for one in decode_events(row.file.read()) if one.key == row.event.key]
         last = [one for one in alike if one.event_name == row.event.event_name][-1]
         assert (last.event_id, last.event_time) == (row.event.event_id, row.event.event_time)
