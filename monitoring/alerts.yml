@@ -254,6 +254,11 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the token is failing"}
+      - alert: KeyclusterHsmDeviceKeyUnavailable
+        expr: keycluster_hsm_device_keys_unavailable > 0 unless keycluster_hsm_token_failing == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't decrypt with {{ $value }} replaced device keys"}
       - alert: KeyclusterHsmLogFails
         expr: keycluster_hsm_log_failing == 1
         for: 1m
@@ -302,6 +307,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} doesn't use the masking keys of the last rotation"}
+      - alert: KeyclusterHsmKeysWithoutDeviceKey
+        expr: max by (job) (keycluster_hsm_keys_without_device_key) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} has {{ $value }} keys that still encrypt without the current device key"}
       - alert: KeyclusterHsmDiskFull
         expr: keycluster_hsm_disk_free_bytes < 2 * 1024^3
         for: 5m

@@ -31,7 +31,10 @@ class DeviceKey(HsmMessage, frozen=True, gc=False):
 
 
 class ReadDeviceKey(HsmRequest, frozen=True, gc=False):
-    """Asks a member whether it could adopt the key with this label in its device."""
+    """Asks a member whether it could adopt the key with this label in its device.
+
+    Ask one member at a time. If it doesn't find the key, it reloads its module, and can't use its device meanwhile.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER, HsmRole.MEMBER)
 
@@ -64,7 +67,7 @@ class DeviceKeyState(HsmMessage, frozen=True, gc=False):
     """One member's report on the device keys that the cluster needs."""
 
     keys: tuple[DeviceKeyStatus, ...] = ()
-    """The current device key, and then the replaced ones that some material needs."""
+    """The current device key, and then the replaced ones that some material needs, except retired ones."""
     keys_without_current: int = 0
     """The number of custom key stores' keys that still encrypt without the current device key."""
     has_device: bool = False

@@ -15,9 +15,7 @@ from msgspec import Meta, Struct
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmMessage
 from keycluster.cluster.wire.hsm_applications import ContentType
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 
 OFFICER: Final = "officer"

@@ -23,10 +23,7 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
 from keycluster.cluster.wire.hsm_custody import CUSTODY_ANSWERS, BackupState
-from keycluster.cluster.wire.hsm_device_keys import (
-    DEVICE_KEY_ANSWERS,
-    DeviceKeyState,
-)
+from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_ANSWERS, DeviceKeyState
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_rotation import ROTATION_ANSWERS, NextCa
 

@@ -7,6 +7,7 @@ has logged the original command.
 
 from collections.abc import Sequence
 from contextlib import suppress
+from math import inf
 from typing import Final
 
 import trio
@@ -44,9 +45,7 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
 )
 from keycluster.cluster.wire.hsm_custody import ReadBackup, ReadCustody, RequestChallenge, SubmitApprovals
-from keycluster.cluster.wire.hsm_device_keys import (
-    AdoptDeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey
 from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -274,7 +273,11 @@ class CommandHandler:
         return (await self._logged([response]))[0]
 
     async def use(
-        self, client: ClientSession, requests: Sequence[Encrypt | Decrypt], request_ids: Sequence[bytes]
+        self,
+        client: ClientSession,
+        requests: Sequence[Encrypt | Decrypt],
+        request_ids: Sequence[bytes],
+        deadline: float = inf,
     ) -> list[HsmMessage | HsmRefusal]:
         """Runs a batch of encryptions and decryptions, writes the audit log, then returns the responses in order."""
         if self._log.trouble:
@@ -283,7 +286,7 @@ class CommandHandler:
         refusal = HsmRefusal(HsmCode.THROTTLED, "this HSM node's rate limit (uses_per_second) is exceeded")
         try:
             self.check(client, Encrypt)
-            responses += await self._keys.use(requests[: self._rate.take(len(requests))])
+            responses += await self._keys.use(requests[: self._rate.take(len(requests))], deadline)
         except HsmRefusal as reason:
             refusal = reason
         responses += [refusal] * (len(requests) - len(responses))

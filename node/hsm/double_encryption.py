@@ -34,40 +34,53 @@ def is_ciphertext_of(key: DeviceKey, content: bytes) -> bool:
 
 
 class DoubleEncryption:
-    """Runs batches for one device key. All methods raise `TokenError` if the token or the device fails."""
+    """Runs batches for one device key. A `TokenError` is raised only if the whole batch fails."""
 
     def __init__(self, token: Token, device: Device | None, entropy: Entropy) -> None:
         self._token = token
         self._device = device
         self._entropy = entropy
 
-    async def encrypt(self, key: DeviceKey, uses: Sequence[PlannedUse]) -> Sequence[bytes | TokenError]:
+    async def encrypt(
+        self, key: DeviceKey, uses: Sequence[PlannedUse], deadline: float
+    ) -> Sequence[bytes | TokenError]:
         results = list(await self._token.use([_padded(each.use) for each in uses]))
         calls = {
             place: CbcCall(key, True, self._entropy.random_bytes(AES_BLOCK_BYTES), inner)
             for place, inner in enumerate(results)
             if isinstance(inner, bytes)
         }
-        prefix = key.id
-        for (place, call), outer in zip(calls.items(), await self._cbc(key, list(calls.values())), strict=True):
-            results[place] = prefix + call.iv + outer
+        prefix, outers = key.id, await self._cbc(key, list(calls.values()), deadline)
+        for (place, call), outer in zip(calls.items(), outers, strict=True):
+            results[place] = prefix + call.iv + outer if isinstance(outer, bytes) else outer
         return results
 
-    async def decrypt(self, key: DeviceKey, uses: Sequence[PlannedUse]) -> Sequence[bytes | TokenError]:
+    async def decrypt(
+        self, key: DeviceKey, uses: Sequence[PlannedUse], deadline: float
+    ) -> Sequence[bytes | TokenError]:
         """Each content must pass `is_ciphertext_of`."""
         contents = (each.use.content for each in uses)
         calls = [
             CbcCall(key, False, each[DEVICE_KEY_ID_BYTES:_HEADER_BYTES], each[_HEADER_BYTES:]) for each in contents
         ]
-        inners = await self._cbc(key, calls)
-        results = [await self._open(each, inner) for each, inner in zip(uses, inners, strict=True)]
+        inners = await self._cbc(key, calls, deadline)
+        results = [
+            await self._open(each, inner) if isinstance(inner, bytes) else inner
+            for each, inner in zip(uses, inners, strict=True)
+        ]
 
         # Rule H7. The check value proves the key, but not each result. So a ciphertext is invalid only if the bytes
         # that failed to authenticate really are its decryption.
-        refused = [place for place, result in enumerate(results) if isinstance(result, CiphertextRefused)]
-        again = await self._cbc(key, [CbcCall(key, True, calls[place].iv, inners[place]) for place in refused])
-        if again != [calls[place].content for place in refused]:
-            raise DeviceFailed(f"device key {key}: the device returns wrong results")
+        refused = {
+            place: CbcCall(key, True, calls[place].iv, inner)
+            for place, inner in enumerate(inners)
+            if isinstance(inner, bytes) and isinstance(results[place], CiphertextRefused)
+        }
+        for place, again in zip(refused, await self._cbc(key, list(refused.values()), deadline), strict=True):
+            if isinstance(again, DeviceFailed):
+                results[place] = again
+            elif again != calls[place].content:
+                results[place] = DeviceFailed(f"device key {key}: the device returns wrong results")
         return results
 
     async def _open(self, asked: PlannedUse, inner: bytes) -> bytes | TokenError:
@@ -77,15 +90,10 @@ class DoubleEncryption:
                 break
         return result[: -result[-1]] if isinstance(result, bytes) else result
 
-    async def _cbc(self, key: DeviceKey, calls: Sequence[CbcCall]) -> list[bytes]:
+    async def _cbc(self, key: DeviceKey, calls: Sequence[CbcCall], deadline: float) -> list[bytes | DeviceFailed]:
         if self._device is None:
             raise DeviceFailed(f"device key {key}: {NO_DEVICE}")
-        results = []
-        for result in await self._device.cbc(calls):
-            if isinstance(result, DeviceFailed):
-                raise result
-            results.append(result)
-        return results
+        return await self._device.cbc(calls, deadline=deadline)
 
 
 def _padded(use: Use) -> Use:

@@ -1,7 +1,10 @@
 """Creates, uses and deletes the cluster's keys on this HSM node."""
 
 from collections.abc import Sequence
+from math import inf
 from typing import Final
+
+import trio
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.wire.hsm import (
@@ -19,9 +22,7 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
     Spread,
 )
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
 from keycluster.node.hsm.double_encryption import DoubleEncryption, PlannedUse, is_ciphertext_of
@@ -30,6 +31,7 @@ from keycluster.node.hsm.fresh_material import HELD, precedence, released
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.token.device.client import DeviceOverloaded
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,
@@ -46,6 +48,7 @@ _CODES: Final = {
     CiphertextRefused: HsmCode.CIPHERTEXT_INVALID,
     MechanismRefused: HsmCode.MECHANISM_INVALID,
     TokenFull: HsmCode.TOKEN_FULL,
+    DeviceOverloaded: HsmCode.THROTTLED,
 }
 
 Result = HsmMessage | HsmRefusal
@@ -133,7 +136,7 @@ class TenantKeys:
 
     # Encryption and decryption.
 
-    async def use(self, requests: Sequence[Encrypt | Decrypt]) -> list[Result]:
+    async def use(self, requests: Sequence[Encrypt | Decrypt], deadline: float = inf) -> list[Result]:
         """Executes a batch of encryptions and decryptions. Never raises: errors are returned as results."""
         results: list[Result | None] = [None] * len(requests)
         single: dict[int, PlannedUse] = {}
@@ -151,14 +154,19 @@ class TenantKeys:
         for (place, planned), answer in zip(single.items(), answers, strict=True):
             results[place] = await self._result(planned, answer)
 
-        for (device_key, encrypts), batch in double.items():
+        async def use_device(device_key: DeviceKey, encrypts: bool, batch: dict[int, PlannedUse]) -> None:
             run = self._double.encrypt if encrypts else self._double.decrypt
             try:
-                answers = await run(device_key, list(batch.values()))
+                answers = await run(device_key, list(batch.values()), deadline)
             except TokenError as error:
                 answers = [error] * len(batch)
             for place, answer in zip(batch, answers, strict=True):
                 results[place] = Content(answer) if isinstance(answer, bytes) else refusal_of(answer)
+
+        if double:  # Concurrently, or the first batch's results would expire while the second waits for the device.
+            async with trio.open_nursery() as nursery:
+                for (device_key, encrypts), batch in double.items():
+                    nursery.start_soon(use_device, device_key, encrypts, batch)
         return [result for result in results if result is not None]
 
     async def _carry_out(self, uses: Sequence[Use]) -> Sequence[bytes | TokenError]:

@@ -9,6 +9,7 @@ and the region would take the member for hung.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 import msgspec
@@ -49,8 +50,9 @@ LOG_IN_S_MAX: Final = 10.0
 SEND_S_MAX: Final = 5.0
 SLOW_MAX: Final = 64
 """Maximum concurrent requests with their own task, per connection."""
-BATCHES_MAX: Final = 32
-"""Maximum batches that wait for the device, per connection. At this limit the connection isn't read."""
+BATCHES_MAX: Final = 256
+"""Maximum batches that wait for the device, per connection. At this limit the connection isn't read, so requests age
+unnoticed: the device's queue should shed them first."""
 READ_BYTES: Final = 256 * 1024
 
 log = structlog.get_logger(__name__)
@@ -143,8 +145,10 @@ class _Connection:
             else:
                 replies.append(_reply(request.id, HsmRefusal(HsmCode.THROTTLED, "too many concurrent requests")))
         if uses and self._client.role is not None and self._commands.has_device_key:
+            numbers = {number for number, _, _ in uses}
+            deadline = trio.current_time() + max(each.deadline_ms for each in requests if each.id in numbers) / 1_000
             await self._batches.acquire()
-            self._nursery.start_soon(self._use_slowly, uses)
+            self._nursery.start_soon(self._use_slowly, uses, deadline)
         elif uses:
             replies += await self._use(uses)
         if key_uses:
@@ -153,13 +157,13 @@ class _Connection:
         if replies:
             await self._send(replies)
 
-    async def _use(self, uses: Sequence[_PendingUse]) -> list[Reply[HsmMessage | Failure]]:
+    async def _use(self, uses: Sequence[_PendingUse], deadline: float = inf) -> list[Reply[HsmMessage | Failure]]:
         numbers, requests, request_ids = zip(*uses, strict=True)
-        return list(map(_reply, numbers, await self._commands.use(self._client, requests, request_ids)))
+        return list(map(_reply, numbers, await self._commands.use(self._client, requests, request_ids, deadline)))
 
-    async def _use_slowly(self, uses: Sequence[_PendingUse]) -> None:
+    async def _use_slowly(self, uses: Sequence[_PendingUse], deadline: float) -> None:
         try:
-            await self._send(await self._use(uses))
+            await self._send(await self._use(uses, deadline))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self._nursery.cancel_scope.cancel()  # A part of the frame may have been sent.
         finally:

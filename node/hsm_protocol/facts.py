@@ -21,9 +21,7 @@ from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import (
     OFFICER,
     CryptoUserFact,

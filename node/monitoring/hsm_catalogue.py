@@ -9,9 +9,7 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_custody import BackupState
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKeyState,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKeyState
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.monitoring.metric import Kind, Labels, Metric, Times
 

@@ -35,6 +35,21 @@ class PinGuard:
             raise self._refusal()
         return self._attempted == self._in_doubt
 
+    def require_recordable(self) -> None:
+        """Raises `SealError` if a rejection couldn't be stored, so that every new process would repeat the attempt.
+
+        Seals don't require this: a node must unseal on a full disk, and a new node has no data directory yet.
+        """
+        probe = self._record.with_name(f"{self._record.name}.probe")
+        try:
+            self._disk.replace(probe, self._attempted)
+            self._disk.remove(probe)
+        except OSError as error:
+            raise SealError(
+                f"the PIN isn't tried, because a rejection can't be recorded in {probe.parent} ({error.strerror}): "
+                "create this directory, or make it writable"
+            ) from None
+
     def accepted(self) -> None:
         self._in_doubt = None
 

@@ -30,6 +30,7 @@ class DeviceConfig:
     timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
     allow_extractable: bool = False
     part_bytes: int = PART_BYTES_DEFAULT
+    retired_keys: tuple[str, ...] = ()
 
 
 class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -51,6 +52,9 @@ class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
     part_bytes: int = PART_BYTES_DEFAULT
     """The most bytes in one call to the module: a multiple of 16, up to 16384. More is faster, but small devices refuse
     it."""
+    retired_keys: list[str] = msgspec.field(default_factory=list)
+    """Labels of replaced device keys that you no longer need. Once they don't encrypt, the member stops testing and
+    reporting them."""
 
 
 def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig:
@@ -69,7 +73,14 @@ def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig
         raise ConfigError("device.pin_file: it is inside the data directory, so stealing the directory would reveal it")
     module, variables = checked_path("device.module", table.module, folder), tuple(sorted(table.variables.items()))
     return DeviceConfig(
-        module, table.token, pin_file, variables, table.timeout_seconds, table.allow_extractable, table.part_bytes
+        module,
+        table.token,
+        pin_file,
+        variables,
+        table.timeout_seconds,
+        table.allow_extractable,
+        table.part_bytes,
+        tuple(table.retired_keys),
     )
 
 
@@ -80,3 +91,5 @@ def device_lines(device: DeviceConfig) -> Iterator[str]:
     yield toml_line("timeout_seconds", device.timeout_seconds)
     yield toml_line("allow_extractable", device.allow_extractable)
     yield toml_line("part_bytes", device.part_bytes)
+    if device.retired_keys:
+        yield toml_line("retired_keys", device.retired_keys)

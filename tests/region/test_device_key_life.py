@@ -194,6 +194,13 @@ def test_a_cluster_of_the_last_release_adopts_and_replaces_a_device_key(tmp_path
                 0,
             )
 
+        wait_until_healthy(site)
+        site.run(f"status {TENANT}", 0)
+        for device in devices.values():
+            put_keys(device, "k1::absent")
+        wait_for(lambda: all(each["DeviceKeys"][1]["Trouble"] and not each["Trouble"] for each in members(site)))
+        assert [each["Label"] for each in site.run(f"status {TENANT}", 1)["MissingDeviceKeys"]] == ["k1"]
+
         with dev_region(tmp_path / "late", "--nodes", "1", python=old) as late:
             site.run(f"register {TENANT} --endpoints {late.endpoints_file}")
             theirs = late.boto3(late.node("n1"))

@@ -26,6 +26,7 @@ from keycluster.node.hsm.custody.device_agreement import FIND_S_MAX, agreed_key
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.backup_client import upgraded_link
 from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.node.hsm_protocol.link_client import HsmLink
 
 LOSS_TEXT: Final = "no backup has a device key: if one is lost, its data is lost, whatever the backups"
 
@@ -34,18 +35,13 @@ def adopt(options: argparse.Namespace, output: Output) -> int:
     if not options.label.isprintable() or not 0 < len(options.label) <= LABEL_CHARS_MAX:
         raise CommandFailed(f"a label has 1 to {LABEL_CHARS_MAX} printable characters", status=2)
 
-    async def find(officer: Officer, _known: KnownCluster, _environment: Environment) -> DeviceKey:
-        async with upgraded_link(officer, since=hsm_features.DEVICE_KEYS.since):
-            request, deadline = ReadDeviceKey(options.label), trio.current_time() + FIND_S_MAX
-            found = await officer.ask_each(lambda link: link.ask(request, DeviceKeyFound, deadline=deadline))
-        return agreed_key(found.received, [member.node for member in officer.members])
-
     async def send(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         async with officer.any_link() as link:
-            return await link.ask(AdoptDeviceKey(key), Spread, deadline=trio.current_time() + 3 * FIND_S_MAX)
+            deadline = trio.current_time() + (len(officer.members) + 1) * FIND_S_MAX
+            return await link.ask(AdoptDeviceKey(key), Spread, deadline=deadline)
 
     session = OfficerSession(options)
-    key = session.run(find)
+    key = session.run(lambda officer, _known, _environment: find_key(officer, options.label))
     if not options.yes:
         question = (
             f"If device key {key} is lost, its data is lost, whatever the backups. This can't be undone. Adopt it?"
@@ -57,6 +53,24 @@ def adopt(options: argparse.Namespace, output: Output) -> int:
     lines = [*device_lines(statuses), "earlier ciphertexts gain this protection only by ReEncrypt"]
     value = {"DeviceKey": key_json(key), "KeysWithoutDeviceKey": _keys_without_current(_states(statuses))}
     return report_change(output, value, lines, spread.missing)
+
+
+async def find_key(officer: Officer, label: str) -> DeviceKey:
+    async def ask(link: HsmLink) -> DeviceKeyFound:
+        return await link.ask(ReadDeviceKey(label), DeviceKeyFound, deadline=trio.current_time() + FIND_S_MAX)
+
+    found: dict[NodeId, DeviceKeyFound] = {}
+    async with upgraded_link(officer, since=hsm_features.DEVICE_KEYS.since):
+        for member in officer.members:
+            found |= (await officer.ask_each(ask, [member])).received
+    return agreed_key(found, [member.node for member in officer.members])
+
+
+def missing_keys(statuses: Mapping[NodeId, HsmStatus | str]) -> list[DeviceKey]:
+    """Returns the needed device keys that no responding member can use."""
+    reports = [each for state in _states(statuses).values() for each in state.keys]
+    usable = {each.key for each in reports if not each.trouble}
+    return list(dict.fromkeys(each.key for each in reports if each.key not in usable))
 
 
 def key_json(key: DeviceKey) -> dict[str, Any]:
@@ -96,6 +110,10 @@ def device_lines(statuses: Mapping[NodeId, HsmStatus | str]) -> Iterator[str]:
         )
     for node, state in states.items():
         yield from (printable(f"warning: {node}: {each.trouble}") for each in state.keys if each.trouble)
+    encrypting = {each.key for state in states.values() for each in state.keys if each.encrypts}
+    for key in missing_keys(statuses):
+        advice = "" if key in encrypting else ". If you destroyed it on purpose, add its label to device.retired_keys"
+        yield f"NO MEMBER can use device key {key}, so its ciphertexts don't decrypt{advice}"
 
 
 def _states(statuses: Mapping[NodeId, HsmStatus | str]) -> dict[NodeId, DeviceKeyState]:

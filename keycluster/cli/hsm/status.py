@@ -9,7 +9,7 @@ from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow
 from keycluster.cli.common.output import Output, printable
 from keycluster.cli.common.store_status import verified_line
 from keycluster.cli.hsm.backup_report import state_json, state_lines
-from keycluster.cli.hsm.device_key import device_json
+from keycluster.cli.hsm.device_key import device_json, key_json, missing_keys
 from keycluster.cli.hsm.expiries import expiry_warnings
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
@@ -29,7 +29,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     Returns exit status 1 if a member isn't serving, if two reachable members are disconnected from each other, or if a
     removed member still has its keys.
 
-    Also returns 1 while a rotation of the cluster's CA is unfinished.
+    Also returns 1 while a rotation of the cluster's CA is unfinished, or no member can use a needed device key.
     """
 
     async def act(
@@ -68,6 +68,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     value = {"Members": members, "Partitioned": bool(partitions), "UnconfirmedRemovals": unconfirmed}
     value["ExpiryWarnings"] = expiring = expiry_warnings(responses.values())
     value["IsRotating"] = is_rotating or is_interrupted
+    value["MissingDeviceKeys"] = missing = [key_json(key) for key in missing_keys(responses)]
     output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
@@ -86,7 +87,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
         elif is_interrupted:
             print("\na rotation was interrupted: start or remove the members that are down, and run it again")
     has_trouble = any(member["Trouble"] for member in members)
-    return NOT_REACHED if partitions or responding or value["IsRotating"] or has_trouble else 0
+    return NOT_REACHED if partitions or responding or value["IsRotating"] or has_trouble or missing else 0
 
 
 def _print_stores(members: Sequence[Mapping[str, Any]]) -> None:

@@ -26,9 +26,7 @@ from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.approvals import NONCE_BYTES
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
 from keycluster.node.hsm_protocol.ca_chain import CaChain

@@ -15,9 +15,7 @@ from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import BeginBackup, RecoveryKeyFact, SetBackupStore, SetQuorum, SetRecoveryKey
-from keycluster.cluster.wire.hsm_device_keys import (
-    AdoptDeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
 from keycluster.cluster.wire.hsm_rotation import (

@@ -5,10 +5,7 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-    DeviceKeyFound,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey, DeviceKeyFound
 
 FIND_S_MAX: Final = 60.0
 """Timeout for a member to log in to its device, and find a key."""

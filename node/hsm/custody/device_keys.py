@@ -90,8 +90,9 @@ class DeviceKeys:
         await require_version(state, others, "a device key", version=hsm_features.DEVICE_KEYS.since)
         # Only a polled member counts as reached. Otherwise an earlier adoption there could supersede this one.
         polled = await others.catch_up_with(state.others())
-        found = await others.ask(ReadDeviceKey(key.label), DeviceKeyFound, only=polled, timeout_s=FIND_S_MAX)
-        found[state.me.node] = await self._find(key.label)
+        found = {state.me.node: await self._find(key.label)}
+        for node in sorted(polled):
+            found |= await others.ask(ReadDeviceKey(key.label), DeviceKeyFound, only=[node], timeout_s=FIND_S_MAX)
         if (actual := agreed_key(found, state.azs())) != key:
             raise HsmRefusal(HsmCode.INVALID, f"nothing was adopted: the devices have {actual}, not {key}")
         return await others.spread(await state.set_device_key(key, entropy=self._entropy))
@@ -121,8 +122,10 @@ class DeviceKeys:
             self._needed = {key: key == state.device_key or key in outdated for key in (state.device_key, *needed)}
             self._keys_without_current = len(outdated) - outdated.count(state.device_key)
         untested = "it hasn't been tested yet" if has_device else NO_DEVICE
+        retired = () if self._device is None else self._device.retired_keys
         keys = (
             DeviceKeyStatus(key, encrypts, self._troubles.get(key, f"device key {key}: {untested}"))
             for key, encrypts in self._needed.items()
+            if encrypts or key.label not in retired
         )
         return DeviceKeyState(tuple(keys), self._keys_without_current, has_device)

@@ -32,9 +32,7 @@ from keycluster.cluster.wire.hsm_custody import (
     SetQuorum,
     SubmitApprovals,
 )
-from keycluster.cluster.wire.hsm_device_keys import (
-    ReadDeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import ReadDeviceKey
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,

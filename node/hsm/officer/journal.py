@@ -22,11 +22,7 @@ from keycluster.cluster.invariant import require
 from keycluster.cluster.wire import hsm, hsm_applications, hsm_custody, hsm_officer, hsm_rotation
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
-from keycluster.cluster.wire.hsm_device_keys import (
-    AdoptDeviceKey,
-    DeviceKey,
-    ReadDeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey, DeviceKey, ReadDeviceKey
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.node.hsm_protocol.facts import content_of
 

@@ -24,9 +24,7 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import (
     CryptoUserFact,
     Fact,

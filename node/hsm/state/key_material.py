@@ -6,9 +6,7 @@ Several nodes can each generate material for the same key, so a key can have sev
 
 from typing import Final
 
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact
 from keycluster.node.hsm.token.interface import CiphertextRefused, KeyNotAccepted, Token, TokenError, Use
 from keycluster.node.hsm_protocol.facts import content_of, material_name, material_name_of

@@ -25,9 +25,7 @@ from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
-from keycluster.cluster.wire.hsm_device_keys import (
-    DeviceKey,
-)
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import (
     OFFICER,
     CryptoUserFact,

@@ -81,7 +81,10 @@ WITH_DEVICE = GOOD.replace('kind = "pkcs11"', 'kind = "software"\n[device]\ntoke
 
 
 def test_a_device_is_written_as_it_was_read() -> None:
-    config = parse(WITH_DEVICE.replace("[device]", "[device]\npart_bytes = 16\nallow_extractable = true"))
+    config = parse(
+        WITH_DEVICE.replace("[device]", "[device]\npart_bytes = 16\nallow_extractable = true\nretired_keys = ['k']")
+    )
+    assert config.device.retired_keys == ("k",)
     assert (config.device.pin_file, config.device.allow_extractable) == (FOLDER / "pin", True)
     assert parse(write_hsm_config(config)) == config
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -44,7 +45,10 @@ RELOAD_S: Final = 300.0
 """The time between reloads while one key fails and another works. A reload delays the calls with every key."""
 POLL_S: Final = 0.5
 QUEUED_REQUESTS_MAX: Final = 1_024
+WAIT_SHARE: Final = 0.4
+"""The share of its caller's timeout that a request may wait in the queue. The rest is for its batch and response."""
 
+_OVERLOADED: Final = Failure("too many requests are waiting for the device")
 _EXITED: Final = "the PKCS #11 module's process exited"
 _RESULTS: Final = msgspec.msgpack.Decoder(list[Result])
 
@@ -55,15 +59,22 @@ class DeviceFailed(TokenFailed):
     """The device is unavailable, or lacks a usable key. This never means that a ciphertext is invalid."""
 
 
+class DeviceOverloaded(DeviceFailed):
+    """The device works, but had no time for this call."""
+
+
 @dataclass(eq=False, slots=True, repr=False)
 class _Request:
     calls: Sequence[Call]
+    queued_at: float
+    timeout_s: float
+    """The time after `queued_at` at which the caller abandons the request."""
     results: list[Result] = field(default_factory=list)
     done: trio.Event = field(default_factory=trio.Event)
 
-    def fail(self, reason: str) -> None:
+    def fail(self, failure: Failure) -> None:
         """Fails the calls that have no result yet."""
-        self.results += [Failure(reason)] * (len(self.calls) - len(self.results))
+        self.results += [failure] * (len(self.calls) - len(self.results))
         self.done.set()
 
 
@@ -77,6 +88,7 @@ class Device:
         """The device's maker and model, after the first login."""
         self.pid: int | None = None
         """The id of the latest worker process."""
+        self.retired_keys = config.retired_keys
         self._config = config
         self._disk = disk
         self._pin = PinGuard(config.token, config.pin_file, data / REJECTED_PIN_NAME, disk)
@@ -86,15 +98,18 @@ class Device:
         self._last_key: DeviceKey | None = None
         """The key of the last successful call."""
 
-    async def cbc(self, calls: Sequence[CbcCall]) -> list[bytes | DeviceFailed]:
-        """Returns each call's result within `timeout_seconds`. Bytes are from a key with the call's check value."""
+    async def cbc(self, calls: Sequence[CbcCall], *, deadline: float = inf) -> list[bytes | DeviceFailed]:
+        """Returns each call's result within `timeout_seconds`. Bytes are from a key with the call's check value.
+
+        Calls that other work would delay beyond the caller's `deadline` fail with `DeviceOverloaded`.
+        """
         for call in calls:
             size = len(call.content)
             if len(call.iv) != AES_BLOCK_BYTES or size % AES_BLOCK_BYTES or size > CONTENT_BYTES_MAX:
                 raise ValueError(f"AES-CBC needs an IV of one block, and up to {CONTENT_BYTES_MAX} bytes in blocks")
-        results = await self._submit(calls, self._config.timeout_seconds) if calls else []
+        results = await self._submit(calls, self._config.timeout_seconds, deadline) if calls else []
         return [
-            result if isinstance(result, bytes) else DeviceFailed(f"device key {call.key}: {result.reason}")
+            result if isinstance(result, bytes) else _error_of(call, result)
             for call, result in zip(calls, results, strict=True)
         ]
 
@@ -106,7 +121,7 @@ class Device:
 
     async def identify(self, label: str) -> DeviceKey:
         """Returns the only key with this label. Raises `DeviceFailed` unless it works and can't be read."""
-        calls = [Identify(label, self._config.allow_extractable)]
+        calls = [Identify(label)]
         seconds, was_loaded = LOGIN_S + self._config.timeout_seconds, bool(self.model)
         [result] = await self._submit(calls, seconds)
         if isinstance(result, Failure) and was_loaded:
@@ -116,11 +131,12 @@ class Device:
             raise DeviceFailed(result.reason)
         return DeviceKey(label, result)
 
-    async def _submit(self, calls: Sequence[Call], seconds: float) -> list[Result]:
+    async def _submit(self, calls: Sequence[Call], seconds: float, deadline: float = inf) -> list[Result]:
         if self.trouble or len(self._queue) >= QUEUED_REQUESTS_MAX:
             await trio.lowlevel.checkpoint()
-            return [Failure(self.trouble or "too many requests are waiting for the device")] * len(calls)
-        request = _Request(calls)
+            return [Failure(self.trouble) if self.trouble else _OVERLOADED] * len(calls)
+        now = trio.current_time()
+        request = _Request(calls, now, deadline - now)
         self._queue.append(request)
         self._wake.set()
         try:
@@ -128,7 +144,7 @@ class Device:
                 await request.done.wait()
         finally:
             self._queue.remove(request)
-            request.fail(f"the device didn't respond within {seconds:.0f} s")
+            request.fail(Failure(f"the device didn't respond within {seconds:.0f} s"))
         return request.results
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -154,11 +170,12 @@ class Device:
             log.info("the device responds again")
         self.trouble = trouble
         for request in self._queue if trouble else ():
-            request.fail(trouble)
+            request.fail(Failure(trouble))
 
     async def _run_worker(self, backoff: float) -> None:
         """Returns if the module must be reloaded. Requests then wait for the next worker."""
         is_pin_in_doubt = await self._disk.run(self._pin.begin)
+        await self._disk.run(self._pin.require_recordable)
         self._must_reload = False
         async with piped_process(PROGRAM, dict(self._config.variables), failure=DeviceFailed) as process:
             self.pid = process.pid
@@ -187,7 +204,14 @@ class Device:
 
     async def _log_in(self, process: trio.Process, *, is_pin_in_doubt: bool) -> None:
         config = self._config
-        login = LogIn(str(config.module), config.token, str(config.pin_file), is_pin_in_doubt, config.part_bytes)
+        login = LogIn(
+            str(config.module),
+            config.token,
+            str(config.pin_file),
+            is_pin_in_doubt,
+            config.part_bytes,
+            config.allow_extractable,
+        )
         try:
             [result] = await _exchange(process, [login], LOGIN_S)
         except DeviceFailed:
@@ -199,8 +223,11 @@ class Device:
         self.model = result.decode()
 
     async def _serve_batch(self, process: trio.Process) -> bool:
-        """Runs the oldest queued calls, or waits briefly if there are none. Returns False if a call failed."""
-        waiting = ((request, call) for request in self._queue for call in request.calls[len(request.results) :])
+        """Runs the next queued calls, or waits briefly if there are none. Returns False if a call failed."""
+        _shed(self._queue, timeout_share=1)
+        # A region resends with a longer timeout. If one call outlasts its first timeout, only resent calls can succeed.
+        queued = sorted(self._queue, key=lambda request: -round(request.timeout_s, 0))
+        waiting = ((request, call) for request in queued for call in request.calls[len(request.results) :])
         batch = list(islice(waiting, BATCH_CALLS_MAX))
         if not batch:
             if process.returncode is not None:
@@ -218,7 +245,23 @@ class Device:
                 request.results.append(result)
                 if len(request.results) == len(request.calls):
                     request.done.set()
+        # Overload means that other callers filled this batch. A reload, a key's test or one slow call doesn't count.
+        if any(request.timeout_s < inf for request, _ in batch[: len(results)]):
+            _shed(queued, timeout_share=WAIT_SHARE)
         return all(isinstance(result, bytes) for result in results)
+
+
+def _shed(requests: Sequence[_Request], *, timeout_share: float) -> None:
+    """Refuses calls that have waited too long. Otherwise an overloaded device works only on abandoned requests."""
+    now = trio.current_time()
+    for request in requests:
+        if now - request.queued_at > timeout_share * request.timeout_s:
+            request.fail(_OVERLOADED)
+
+
+def _error_of(call: CbcCall, failure: Failure) -> DeviceFailed:
+    kind = DeviceOverloaded if failure is _OVERLOADED else DeviceFailed
+    return kind(f"device key {call.key}: {failure.reason}")
 
 
 async def _exchange(process: trio.Process, calls: list[Call], seconds: float) -> list[Result]:

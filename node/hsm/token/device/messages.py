@@ -32,13 +32,13 @@ class LogIn(Struct, frozen=True, array_like=True, tag=2):
     pin_file: str
     is_pin_in_doubt: bool
     part_bytes: int
+    allow_extractable: bool
 
 
 class Identify(Struct, frozen=True, array_like=True, tag=3):
     """Tests whether a key is fit to be a device key. Its result is the check value."""
 
     label: str
-    allow_extractable: bool
 
 
 class Failure(Struct, frozen=True):

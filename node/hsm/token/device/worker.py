@@ -28,8 +28,9 @@ from keycluster.node.hsm.token.pkcs11.worker import main
 
 CHECK_IV: Final = bytes(range(AES_BLOCK_BYTES))
 CHECK_PLAINTEXT: Final = b"keycluster/device-key/check/0001"
-SLICE_S: Final = 0.25
-"""The time after which a batch's remaining calls are left out. Otherwise a slow device would look like a hung one."""
+SLICE_S: Final = 0.1
+"""The time after which a batch's remaining calls are left out. Decrypting back doubles it, and a region waits
+only a second for the running batch and its own."""
 _ERRORS: Final = (SessionError, ModuleUnfit, Pkcs11Error)
 
 
@@ -42,9 +43,10 @@ class _Encryption(NamedTuple):
 class DeviceWorker:
     _session: UserSession
     _part_bytes: int
+    _allow_extractable: bool
 
     def __init__(self) -> None:
-        self._handles: dict[str, Sequence[int]] = {}
+        self._handles: dict[DeviceKey, int] = {}
         self._batch_keys: dict[DeviceKey, tuple[int, list[_Encryption]]] = {}
         """The keys that this batch has used, each with its handle and its encryptions. The first is the check."""
 
@@ -75,7 +77,7 @@ class DeviceWorker:
     def _run(self, call: Call) -> bytes:
         if isinstance(call, LogIn):
             self._session = UserSession(call.module, call.token, call.pin_file, is_pin_in_doubt=call.is_pin_in_doubt)
-            self._part_bytes = call.part_bytes
+            self._part_bytes, self._allow_extractable = call.part_bytes, call.allow_extractable
             return self._session.model.encode()
         if isinstance(call, Identify):
             return self._identify(call)
@@ -114,26 +116,31 @@ class DeviceWorker:
         raise SessionError(f"token {self._session.token!r} has no AES key labelled {label!r}")
 
     def _find(self, key: DeviceKey) -> tuple[int, list[_Encryption]]:
-        handles = self._handles.pop(key.label, None) or self._labelled(key.label)
-        for handle in handles:
+        cached = self._handles.pop(key, None)
+        for handle in self._labelled(key.label) if cached is None else [cached]:
             ciphertext = self._cbc(handle, CHECK_IV, CHECK_PLAINTEXT, encrypts=True)
             if _check_value(ciphertext) == key.check:
-                self._handles[key.label] = handles
+                if cached is None:  # The adoption didn't check the copy of a later member, or a restored copy.
+                    self._require_secret(handle, key.label)
+                self._handles[key] = handle
                 return handle, [_Encryption(CHECK_IV, CHECK_PLAINTEXT, ciphertext)]
         raise SessionError(f"token {self._session.token!r} has another key under this label")
+
+    def _require_secret(self, handle: int, label: str) -> None:
+        if self._session.reveals(handle):
+            raise SessionError(f"key {label!r} can be read from the device: create a sensitive key")
+        if self._session.has_flag(handle, CKA.EXTRACTABLE) and not self._allow_extractable:
+            raise SessionError(
+                f"key {label!r} is extractable: create one that isn't, or set device.allow_extractable if the device "
+                "doesn't let this PIN wrap keys"
+            )
 
     def _identify(self, call: Identify) -> bytes:
         session, label = self._session, call.label
         handle, *others = self._labelled(label)
         if others:
             raise SessionError(f"token {session.token!r} has {len(others) + 1} keys labelled {label!r}: relabel one")
-        if session.reveals(handle):
-            raise SessionError(f"key {label!r} can be read from the device: create a sensitive key")
-        if session.has_flag(handle, CKA.EXTRACTABLE) and not call.allow_extractable:
-            raise SessionError(
-                f"key {label!r} is extractable: create one that isn't, or set device.allow_extractable if the device "
-                "doesn't let this PIN wrap keys"
-            )
+        self._require_secret(handle, label)
 
         # Decrypting from the second block tests the chaining too, and so finds a module that ignores the IV.
         plaintext = CHECK_PLAINTEXT + os.urandom(self._part_bytes)

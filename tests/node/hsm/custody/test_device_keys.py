@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import pairwise
 from types import SimpleNamespace
 
 import msgspec
@@ -9,6 +10,7 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
+from keycluster.cli.hsm import device_key as cli
 from keycluster.cluster.wire.hsm import (
     KMS_USER,
     Content,
@@ -20,12 +22,13 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
     Spread,
 )
-from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey, DeviceKey
+from keycluster.cluster.wire.hsm_custody import SetBackupStore
+from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey, DeviceKey, DeviceKeyFound
 from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.custody.backup_format import read_backup
-from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup
+from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
 from keycluster.node.hsm.officer.journal import entry_for
 from keycluster.node.hsm.officer.restore import RestorePlan
 from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, device_key_of, kept_key_record_name
@@ -125,14 +128,14 @@ async def test_round_trips_and_altered_ciphertexts(tmp_path, device, monkeypatch
 
         cbc = cluster.running[1].device.cbc
 
-        async def garbling(calls):
+        async def garbling(calls, **_named):
             """A device that passes the test of its check value, but returns a wrong decryption."""
             return [each if call.encrypts else each[::-1] for call, each in zip(calls, await cbc(calls), strict=True)]
 
         monkeypatch.setattr(cluster.running[1].device, "cbc", garbling)
         assert await decrypt(cluster, whole) == [HsmCode.TOKEN_FAILED]
 
-        monkeypatch.setattr(cluster.running[1].device, "cbc", lambda _calls: trio.Event().wait())
+        monkeypatch.setattr(cluster.running[1].device, "cbc", lambda _calls, **_named: trio.Event().wait())
         async with cluster.link(1) as link:
             with trio.move_on_after(0.2):
                 await link.ask(Decrypt(OLD, whole, b"context"), Content)
@@ -164,12 +167,59 @@ async def test_each_ciphertext_needs_exactly_the_device_key_of_its_period(tmp_pa
         assert await decrypt(cluster, *ciphertexts) == [b"data", HsmCode.TOKEN_FAILED, b"data", b"data"]
         await cluster.until(lambda: [bool(each.trouble) for each in status().keys] == [False, True])
         assert not status().trouble, "only a replaced key is missing"
+        assert not cli.missing_keys(await cluster.officer.statuses())
 
         await restart(cluster, 1, device=None)
         assert await decrypt(cluster, *ciphertexts) == [b"data", *[HsmCode.TOKEN_FAILED] * 3]
         await cluster.running[1].keys.make(MakeKey(NEW), b"")
         assert [await encrypt(cluster, name, 1) for name in (OLD, NEW)] == [HsmCode.TOKEN_FAILED] * 2
         assert (await encrypt(cluster, NEW)).startswith(key.id)
+
+
+@pytest.mark.slow
+async def test_a_replaced_key_that_no_member_has_is_missing_until_it_is_retired(tmp_path, device, monkeypatch):
+    monkeypatch.setattr("keycluster.node.hsm.custody.device_keys.TEST_EVERY_S", 0.2)
+    async with device_cluster(tmp_path, device) as cluster:
+        await cluster.running[0].sharing.set_device_key(FIRST, entropy=cluster.environment.entropy)
+        await back_up(cluster)
+        current = await adopt(cluster, "k2")
+        await restart(cluster, 0, device=replace(cluster.configs[0].device, retired_keys=("first", "k2")))
+        assert [each.key for each in cluster.running[0].device_keys.status().keys] == [current, FIRST], "both encrypt"
+        await back_up(cluster)
+        assert cli.missing_keys(await cluster.officer.statuses()) == [FIRST]
+
+        await restart(cluster, 1, device=replace(cluster.configs[1].device, retired_keys=("first",)))
+        await cluster.until(lambda: not cluster.running[0].device_keys.status().trouble)
+        assert not cli.missing_keys(await cluster.officer.statuses())
+
+
+@pytest.mark.virtual_time
+async def test_members_look_for_a_key_one_at_a_time(tmp_path, monkeypatch):
+    async def find(_self, _label):
+        began.append(trio.current_time())
+        await trio.sleep(2)
+        return DeviceKeyFound(None, "no such key")
+
+    began = []
+    monkeypatch.setattr("keycluster.node.hsm.custody.device_keys.DeviceKeys._find", find)
+    async with hsm_cluster(tmp_path, azs="abc") as cluster:
+        for ask, argument in ((send, AdoptDeviceKey(FIRST)), (cli.find_key, "typo")):
+            with pytest.raises(HsmRefusal, match="hsm-c: no such key"):
+                await ask(cluster.officer, argument)
+    assert [later - earlier > 1 for earlier, later in pairwise(began)] == [True] * 5
+
+
+@pytest.mark.virtual_time
+async def test_an_automatic_backup_switches_existing_keys(tmp_path):
+    async with device_cluster(tmp_path, None) as cluster:
+        await set_backup_store(cluster.officer, SetBackupStore(str(tmp_path / "store"), 7))
+        await trio.sleep(60)
+        assert isinstance(await encrypt(cluster), bytes)
+        await cluster.running[0].sharing.set_device_key(FIRST, entropy=cluster.environment.entropy)
+        await trio.sleep(180)
+        for place, node in cluster.running.items():
+            assert node.device_keys.status().keys_without_current == 0
+            assert await encrypt(cluster, place=place) is HsmCode.TOKEN_FAILED, "it needs the absent device"
 
 
 @pytest.mark.slow

@@ -91,6 +91,7 @@ async def test_only_a_unique_and_secret_key_is_identified(config):
             await device.verify(device_key("twin", seed))
     async with opened(device := device_of(config, allow_extractable=True)):
         assert await device.identify("loose") == device_key("loose")
+        await device.verify(device_key("loose"))
 
 
 async def test_another_key_under_the_label_fails_only_its_own_calls_until_it_returns(config):
@@ -185,3 +186,20 @@ async def test_a_device_that_is_absent_at_the_start_is_found_later(config, tmp_p
             await device.verify(A)
         (tmp_path / "unplugged").rename(token)
         await until_usable(device)
+
+
+async def test_no_pin_is_tried_until_its_rejection_can_be_recorded(config, faults, tmp_path):
+    async with opened(device := Device(config, tmp_path / "data", RealDisk())):
+        with pytest.raises(DeviceFailed, match="can't be recorded"):
+            await device.verify(A)
+        (tmp_path / "data").mkdir()
+        await until_usable(device)
+        assert faults.calls("C_Login") == 1
+        assert not os.listdir(tmp_path / "data")
+
+
+async def test_a_key_that_another_member_identified_must_be_secret_here_too(config):
+    async with opened(device := device_of(config)):
+        for label, reason in (("open", "can be read"), ("loose", "is extractable")) * 2:
+            with pytest.raises(DeviceFailed, match=reason):
+                await device.verify(device_key(label))
