@@ -6,7 +6,7 @@ It has its own variable: a node may have `HTTPS_PROXY` for its bucket or seal, a
 import ipaddress
 import re
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -32,7 +32,7 @@ class Proxy:
 
     def serves(self, host: str, port: int) -> bool:
         """Whether connections to this server go through the proxy."""
-        return not any(_matches(entry, host.lower().removesuffix("."), port) for entry in self.exceptions)
+        return not is_exempt(self.exceptions, host, port)
 
 
 def configured_proxy(variables: Mapping[str, str]) -> Proxy | None:
@@ -49,6 +49,11 @@ def configured_proxy(variables: Mapping[str, str]) -> Proxy | None:
         {"Proxy-Authorization": f"Basic {login}"} if login else {},
         tuple(exceptions.lower().replace(",", " ").split()),
     )
+
+
+def is_exempt(exceptions: Iterable[str], host: str, port: int) -> bool:
+    """Whether one of these lower-case entries of `NO_PROXY` covers the server."""
+    return any(_matches(entry, host.lower().removesuffix("."), port) for entry in exceptions)
 
 
 def _matches(entry: str, host: str, port: int) -> bool:

@@ -2,9 +2,11 @@
 
 Only nodes and commands that use a bucket import this module, and only they need `obstore`.
 
-Objects are created with a conditional put. If the store ignores or rejects the condition, each object is read first.
+Objects are created with a conditional put. Unless a probe shows that the store honours the condition, each object is
+read first.
 """
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -68,6 +70,8 @@ class S3Bucket:
         self._client = S3Client(bucket, variables, request_s_max=request_s_max)
         self._keeps_objects: bool | None = None
         """Whether the store honours conditional puts. None until it has been probed."""
+        self._refuses_probe = False
+        """Whether the store has refused the probe but accepted another object, as a write-once bucket does."""
         self._mode = "create"
         """The put mode: `create`, or `overwrite` if the store rejects conditional puts."""
         self._is_versioned = False
@@ -80,7 +84,7 @@ class S3Bucket:
 
     @property
     def warning(self) -> str | None:
-        if self._keeps_objects is not False or self._is_versioned:
+        if self._keeps_objects is not False or self._is_versioned or self._refuses_probe:
             return None
         fault = "overwrites objects despite conditional puts" if self._mode == "create" else "has no conditional puts"
         return f"{self._bucket} {fault}: enable versioning or Object Lock, or use another store"
@@ -176,8 +180,14 @@ class S3Bucket:
         await self._request(delete)
 
     async def probe(self) -> None:
-        """Tests that objects can be created. Only the probe object is written."""
-        self._keeps_objects = await self._client.run(self._probe)
+        """Tests that objects can be created. Only probe objects are written."""
+        try:
+            self._keeps_objects = await self._client.run(self._probe)
+        except RequestRefused as refusal:
+            if refusal.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                raise
+            # Only a new name tells a write-once bucket from credentials that may not write.
+            await self._client.run(partial(self._put_new, f"{PROBE_NAME}-{os.urandom(8).hex()}", PROBE, NO_METADATA))
 
     async def default_encryption_key(self) -> str | None:
         """Returns `encryption_key` for a new object. It rewrites the probe object, which may predate the setting."""
@@ -204,13 +214,34 @@ class S3Bucket:
 
     def _create(self, name: str, content: bytes, metadata: Mapping[str, str]) -> None:
         if self._keeps_objects is None:
-            keeps_objects = self._probe()
+            try:
+                keeps_objects = self._probe()
+            except RequestRefused as refusal:
+                if refusal.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                    raise
+                self._create_unprobed(name, content, metadata, refusal)
+                return
             is_new, self._keeps_objects = self._keeps_objects is None, keeps_objects
             if is_new and self.warning is not None:  # Another thread may have probed concurrently.
                 log.warning(self.warning)
-        if not self._keeps_objects and self._holds(name, content, metadata):
-            return
-        if not self._put(name, content, metadata) and not self._holds(name, content, metadata):
+        if self._keeps_objects or not self._holds(name, content, metadata):
+            self._put_or_compare(name, content, metadata)
+
+    def _create_unprobed(self, name: str, content: bytes, metadata: Mapping[str, str], refusal: RequestRefused) -> None:
+        """Reads before writing. A write-once bucket refuses the probe at every start, but accepts new objects."""
+        try:
+            if self._holds(name, content, metadata):
+                return
+        except RequestRefused:
+            raise refusal from None
+        self._put_or_compare(name, content, metadata)
+        # Not earlier: if the credentials were at fault, the probe must be repeated once they are corrected.
+        self._refuses_probe, self._keeps_objects = True, False
+        log.info("the bucket refuses the probe, so objects are read before they are written", bucket=str(self))
+
+    def _put_or_compare(self, name: str, content: bytes, metadata: Mapping[str, str]) -> None:
+        put = self._put if self._keeps_objects else self._put_new
+        if not put(name, content, metadata) and not self._holds(name, content, metadata):
             raise ObjectStoreFailed("an object existed, but disappeared before it could be compared")
 
     def _probe(self) -> bool:
@@ -218,16 +249,19 @@ class S3Bucket:
 
         The probe object stays in the bucket, so later starts need only one request.
         """
+        return not all(self._put_new(PROBE_NAME, PROBE, NO_METADATA) for _ in range(2))
+
+    def _put_new(self, name: str, content: bytes, metadata: Mapping[str, str]) -> bool:
+        """Like `_put`, but drops the condition if the store rejects it. Only for a probe or an absent object."""
         try:
-            is_created = self._put(PROBE_NAME, PROBE, NO_METADATA) and self._put(PROBE_NAME, PROBE, NO_METADATA)
+            return self._put(name, content, metadata)
         except RequestRefused as refusal:
             if refusal.status != HTTPStatus.NOT_IMPLEMENTED and str(refusal) not in UNKNOWN_CONDITION:
                 raise
-            # Only if an unconditional put succeeds do we know that it was the condition that the store rejected.
-            self._put(PROBE_NAME, PROBE, NO_METADATA, mode="overwrite")
-            self._mode = "overwrite"
-            return False
-        return not is_created
+        # Only if an unconditional put is accepted do we know that it was the condition that the store rejected.
+        is_created = self._put(name, content, metadata, mode="overwrite")
+        self._mode = "overwrite"
+        return is_created
 
     def _put(self, name: str, content: bytes, metadata: Mapping[str, str], *, mode: str = "") -> bool:
         """Puts an object. Returns False if it exists, perhaps from an earlier attempt whose response was lost."""
@@ -262,7 +296,7 @@ class S3Bucket:
         return True
 
     def _can_read(self) -> bool:
-        """Whether the credentials allow reading, tested on the probe object, which is known to exist."""
+        """Whether the credentials allow reading, tested on the probe object."""
         if not self._may_read:
             with suppress(RequestRefused, FileNotFoundError):
                 ask(self._client.request(obstore.get, PROBE_NAME).bytes)

@@ -2,6 +2,7 @@
 
 All requests follow the same rules:
 
+- They take the route that `s3_route.py` chooses from this process's variables.
 - Calls block, so they run in their own threads. Each request has a deadline, and the caller has a second one, because
   name resolution may hang where no HTTP timeout applies.
 - A transient failure is retried up to `RETRIES` times, within about two seconds. Longer outages are the caller's to
@@ -26,7 +27,7 @@ from http.client import HTTPException, responses
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 from urllib.parse import quote, urlencode
-from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request, UnknownHandler
+from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, Request, UnknownHandler
 
 import trio
 from obstore.exceptions import AlreadyExistsError, BaseError
@@ -43,6 +44,7 @@ from keycluster.cluster.environment import (
     present,
 )
 from keycluster.cluster.text import read_text
+from keycluster.node.system.s3_route import choose_route
 
 T = TypeVar("T")
 
@@ -103,6 +105,7 @@ class RequestRefused(ObjectStoreFailed):
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
         self.status = status
+        self.is_transient = status == HTTPStatus.REQUEST_TIMEOUT or status >= HTTPStatus.TOO_MANY_REQUESTS
 
 
 class S3Client:
@@ -158,7 +161,7 @@ class S3Client:
             try:
                 return self._get_once(method, name, query)
             except ObjectStoreFailed as failure:
-                if isinstance(failure, RequestRefused) and failure.status < HTTPStatus.TOO_MANY_REQUESTS:
+                if isinstance(failure, RequestRefused) and not failure.is_transient:
                     raise
             time.sleep(min(RETRY_S * 2**retry, RETRY_S_MAX))
         return self._get_once(method, name, query)
@@ -217,16 +220,18 @@ def _signed_request(
 ) -> Request:
     config = _settings(bucket, environment)
     region, access_key = config["region"], (config["access_key_id"], config["secret_access_key"])
-    endpoint = config.get("endpoint", f"https://s3.{region}.amazonaws.com").rstrip("/")
-    path = f"{bucket.name}/{bucket.below(name).prefix}" if name else bucket.name
-    url = f"{endpoint}/{quote(path)}?{urlencode(sorted(query.items()), quote_via=quote)}".removesuffix("?")
+    route = choose_route(bucket, config.get("endpoint"), region, os.environ)
+    path = "/".join(filter(None, ("" if route.is_virtual_hosted else bucket.name, name and bucket.below(name).prefix)))
+    url = f"{route.endpoint}/{quote(path)}?{urlencode(sorted(query.items()), quote_via=quote)}".removesuffix("?")
     headers = {"x-amz-content-sha256": sha256().hexdigest()}
     if "token" in config:
         headers["x-amz-security-token"] = config["token"]
     headers = signed_headers(
         method, url, headers, b"", service="s3", region=region, access_key=access_key, now=time.time()
     )
-    return Request(url, headers=headers, method=method)  # noqa: S310  # `_ENDPOINT` allows only HTTP and HTTPS.
+    request = Request(url, headers=headers, method=method)  # noqa: S310  # `_ENDPOINT` allows only HTTP and HTTPS.
+    route.apply_to(request)
+    return request
 
 
 def _open_http(environment: Mapping[str, str]) -> OpenerDirector:
@@ -237,7 +242,7 @@ def _open_http(environment: Mapping[str, str]) -> OpenerDirector:
         context.load_verify_locations(path)  # `cadata` would hold the GIL, and so the event loop, for 50 ms.
     if bundle := environment.get("AWS_CA_BUNDLE"):
         context.load_verify_locations(cadata=read_text(Path(bundle).read_bytes()).encode("ascii", "ignore").decode())
-    for handler in (ProxyHandler(), HTTPHandler(), HTTPSHandler(context=context), UnknownHandler()):
+    for handler in (HTTPHandler(), HTTPSHandler(context=context), UnknownHandler()):
         opener.add_handler(handler)
     return opener
 
@@ -245,13 +250,15 @@ def _open_http(environment: Mapping[str, str]) -> OpenerDirector:
 def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: float) -> Any:
     """Creates an `obstore` client from AWS's environment variables, without connecting. Raises `ObjectStoreUnfit`."""
     config = _settings(bucket, environment) | {"checksum_algorithm": "SHA256"}  # Object Lock requires a checksum.
+    route = choose_route(bucket, config.get("endpoint"), config["region"], os.environ)
     client_options: dict[str, Any] = {
-        "allow_http": config.get("endpoint", "").startswith("http://"),
+        **route.obstore_options(),
+        "allow_http": route.endpoint.startswith("http://"),
         "connect_timeout": timedelta(seconds=min(CONNECT_S_MAX, request_s_max)),
         "timeout": timedelta(seconds=request_s_max),
     }
-    if "endpoint" in config:  # Otherwise this process's variable of that name would take precedence.
-        config["aws_endpoint_url_s3"] = config["endpoint"]
+    config["aws_endpoint_url_s3"] = route.endpoint  # Otherwise this process's variable would take precedence.
+    config["virtual_hosted_style_request"] = str(route.is_virtual_hosted).lower()
     retry_config = {"max_retries": RETRIES, "retry_timeout": timedelta(seconds=request_s_max), "backoff": _BACKOFF}
     # Not in `config`, to which `obstore` would add this process's AWS_SESSION_TOKEN, although it is another key's.
     credentials = {name: config.pop(name, None) for name in ("access_key_id", "secret_access_key", "token")}

@@ -120,6 +120,34 @@ async def test_store_that_overwrites_gets_nothing_without_the_permission_to_read
         assert list(state.objects) == ["/trail/kms/audit/keycluster/create-only"]
 
 
+@pytest.mark.parametrize("may_list", [True, False])
+@pytest.mark.parametrize("condition", [None, (400, b"<Error><Code>NotImplemented</Code></Error>")])
+@pytest.mark.parametrize("refusal", [(403, b"<Error><Code>AccessDenied</Code></Error>"), (400, b""), (409, b"")])
+async def test_write_once_bucket_gets_objects_after_every_start(refusal, condition, may_list) -> None:
+    with misbehaving() as (address, state):
+        state.overwrite, state.conditional_put, state.may_list = refusal, condition, may_list
+        for name in ("first", "second"):
+            store = bucket_at(address)
+            for _ in range(2):
+                await store.create(name, b"content")
+            with pytest.raises(ObjectTaken):
+                await store.create(name, b"another")
+            assert (state.objects[f"/trail/kms/audit/{name}"], store.warning) == (b"content", None)
+        await bucket_at(address).probe()
+
+
+async def test_credentials_that_may_not_write_are_not_taken_for_a_write_once_bucket() -> None:
+    with misbehaving() as (address, state):
+        await bucket_at(address).probe()
+        state.conditional_put, store = (403, b"<Error><Code>AccessDenied</Code></Error>"), bucket_at(address)
+        for attempt in (store.probe, lambda: store.create(NAME, b"content")):
+            with pytest.raises(ObjectStoreFailed, match="need s3:PutObject"):
+                await attempt()
+        state.conditional_put = None
+        await store.create(NAME, b"content")
+        assert "overwrites objects" in store.warning
+
+
 async def test_connection_is_not_used_again_after_a_conflict() -> None:
     """Every node's first delivery follows a conflict, that of the probe."""
     with misbehaving() as (address, state):
@@ -177,7 +205,8 @@ async def test_refusals_are_named_in_a_word(does: str, reason: str) -> None:
         assert failed.value.__cause__ is None
         assert time.monotonic() - began < 2.5
         is_transient = does == "closes" or does.startswith("5")
-        assert 1 < len(state.requests) <= 2 * (RETRIES + 1) if is_transient else len(state.requests) == 1
+        attempts = max(map(state.requests.count, state.requests))
+        assert 1 < attempts <= 2 * (RETRIES + 1) if is_transient else attempts == 1
 
 
 async def test_a_connection_that_is_closed_once_fails_nothing() -> None:
@@ -209,8 +238,9 @@ async def test_hanging_requests_take_few_threads_and_hold_nobody() -> None:
         assert len(state.requests) <= THREADS_MAX
 
 
-async def test_own_authority_is_trusted_where_it_is_named(tmp_path: Path) -> None:
+async def test_own_authority_is_trusted_where_it_is_named(tmp_path: Path, monkeypatch) -> None:
     """Stores on machines that people own have certificates of their own."""
+    monkeypatch.setenv("AWS_ALLOW_INVALID_CERTIFICATES", "true")  # Only one of the two HTTP clients knows it.
     parties = new_parties()
     identity = parties.node("store", parties.client_ca).identity
     files = {"ca": to_pem(parties.client_ca.certificate), "chain": to_pem(identity.certificate)}

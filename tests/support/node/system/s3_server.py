@@ -64,6 +64,8 @@ class Misbehaving(BaseHTTPRequestHandler):
     does = ""
     conditional_put: tuple[int, bytes] | None = None
     """The response to a PUT with `If-None-Match`."""
+    overwrite: tuple[int, bytes] | None = None
+    """The response to a PUT of an existing object."""
     may_list = may_get = True
     closes_after_conflict = is_spent = False
     """Like MinIO, it then closes the connection. Here it always does so after the client has sent its next PUT."""
@@ -82,6 +84,8 @@ class Misbehaving(BaseHTTPRequestHandler):
             self.is_spent = True
         elif self.conditional_put is not None and "If-None-Match" in self.headers:
             self.answer(*self.conditional_put)
+        elif self.overwrite is not None and self.path in self.objects:
+            self.answer(*self.overwrite)
         elif not self.misbehaves():
             self.objects[self.path] = content
             self.answer(200, b"")
@@ -97,6 +101,11 @@ class Misbehaving(BaseHTTPRequestHandler):
             self.answer(200, self.objects[self.path])
         else:
             self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
+
+    def do_CONNECT(self) -> None:
+        """Acts as a proxy that refuses the tunnel."""
+        self.requests.append(f"CONNECT {self.path} {self.headers['Proxy-Authorization']}")
+        self.answer(403, b"")
 
     def do_POST(self) -> None:
         """Denies a DeleteObjects request as S3 does: with status 200, and an error for the object."""
