@@ -9,8 +9,8 @@ one frame.
   because the node is still working on it.
 - After a call has timed out in flight, calls that are still queued shortly before their deadlines fail without being
   sent, until the connection is idle. Otherwise, in a lasting overload, every call would be sent too late.
-- If a node is silent while calls are waiting, the client pings it, and drops the connection if there is no response. So
-  a stopped process or a dropped route costs 1.5 seconds, not a whole timeout.
+- If a node is silent while requests are unanswered, the client pings it, and drops the connection if there is no
+  response. So a stopped process or a dropped route costs 1.5 seconds, not a whole timeout.
 """
 
 import contextlib
@@ -300,8 +300,9 @@ class Connection:
                     self._give_up(call)
                     call.time_out()
             self._watch_at = math.inf
-            next_deadline = min((call.deadline for call in waiting if not call.ended), default=None)
-            if next_deadline is not None:
+            next_deadline = min((call.deadline for call in waiting if not call.ended), default=math.inf)
+            # Abandoned requests count too: calls with a short timeout all end before the silence is long enough.
+            if self._in_flight or self._queue:
                 rested_at = now + len(waiting) * REST_SECONDS_PER_CALL
                 self._watch_at = min(max(next_deadline, rested_at), now + self._check_silence(now))
 

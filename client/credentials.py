@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
+from keycluster.client.redaction import SecretText, hides_locals
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.dialling.threads import start_helper
 from keycluster.cluster.text import read_text
@@ -219,6 +220,7 @@ class WebIdentity(CredentialProvider):
             raise _refused(error, f"{self.role_arn} with the token in {self.token_file}") from error
         return _session(response.credentials, self.duration_seconds)
 
+    @hides_locals
     def _read_token(self) -> str:
         try:
             with Path(self.token_file).open("rb") as file:
@@ -231,7 +233,7 @@ class WebIdentity(CredentialProvider):
         # Checked here, so that a private key that is named by mistake doesn't leave the machine.
         if len(content) > TOKEN_FILE_BYTES_MAX or not re.fullmatch(r"[\w=-]{1,20000}(\.[\w=-]{0,20000}){2}", token):
             raise CredentialsUnavailable(f"{self.token_file} holds no JSON Web Token of up to 20,000 characters")
-        return token
+        return SecretText(token)
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,6 +245,7 @@ class BotocoreChain(CredentialProvider):
     async def fetch(self, sts: StsClients) -> FetchedCredentials:  # botocore has its own STS client.
         return await in_thread(self._resolve)
 
+    @hides_locals
     def _resolve(self) -> FetchedCredentials:
         try:
             from botocore import exceptions  # noqa: PLC0415  # Optional.

@@ -24,6 +24,7 @@ from keycluster.client.credentials import (
 )
 from keycluster.client.credentials import Credentials as Credentials  # noqa: PLC0414  # Its released import path.
 from keycluster.client.errors import CredentialsUnavailable
+from keycluster.client.redaction import hides_locals
 from keycluster.cluster.text import place_of, read_text
 from keycluster.cluster.types import NodeId
 
@@ -73,6 +74,8 @@ class _EndpointsFile(msgspec.Struct):
     role_session_name: str | None = None
     duration_seconds: int = SESSION_SECONDS
     external_id: str | None = None
+
+    __rich_repr__ = None  # type: ignore[assignment]  # With msgspec's, rich and structlog would bypass `__repr__`.
 
     def __repr__(self) -> str:
         return f"_EndpointsFile(regions={sorted(self.regions)}, access_key_id={self.access_key_id!r})"
@@ -207,6 +210,7 @@ def read_json(path: str | os.PathLike[str]) -> dict[str, Any]:
     return dict(msgspec.json.decode(read_text(file.read_bytes()).encode()))
 
 
+@hides_locals
 def _read(path: str | os.PathLike[str]) -> tuple[Path, _EndpointsFile]:
     file = Path(path)
     if file.is_dir():

@@ -91,7 +91,6 @@ async def _authenticate(
     user_agent: str,
     certificate_sha256: bytes,
 ) -> Welcome:
-    key = session_key(credentials.secret_access_key)
     fields = PROTOCOL_VERSION, credentials.access_key_id, nonce
     hello = NamedHello(*fields, user_agent) if user_agent else Hello(*fields)
     challenge = _expect(Challenge, await exchange(hello))
@@ -99,6 +98,7 @@ async def _authenticate(
         raise NodeNotTrusted(f"{challenge.node} of {challenge.region} responded at the address of {node} of {region}")
 
     def proof_of(side: Side) -> bytes:
+        key = session_key(credentials.secret_access_key)  # Here, so that a failed login's traceback doesn't hold it.
         return prove(key, side, hello=hello, challenge=challenge, certificate_sha256=certificate_sha256)
 
     welcome = _expect(Welcome, await exchange(Proof(proof_of(Side.CLIENT))))

@@ -1,10 +1,11 @@
 """Tracks each node's address, connection and health.
 
 Calls avoid a node in two states. It is *down* if it is unreachable or its connection broke: a background task
-reconnects with exponential backoff. It *rests* after a retryable error (for example, it has no lease): like a half-open
-circuit breaker, it gets a single call now and then as a probe.
+reconnects with exponential backoff. It *rests* after a timeout or a retryable error (for example, it has no lease):
+like a half-open circuit breaker, it gets a single read now and then as a probe.
 """
 
+import math
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -61,7 +62,8 @@ class KnownNode:
         self.refused_at = 0.0
         """The time of that rejection. Meaningless without `refusal`."""
         self.is_well = True
-        """Whether the node is reachable and isn't being avoided after a retryable error."""
+        """Whether the node is reachable and isn't being avoided after a timeout or a retryable error."""
+        self.last_failure_at = -math.inf
         self.down_until = 0.0
         self._down_seconds = 0.0
         self._rests_until = 0.0
@@ -99,7 +101,8 @@ class KnownNode:
         self.is_well = self._rests_until == 0.0
 
     def mark_refused(self, now: float, jitter: random.Random) -> None:
-        """Makes calls avoid the node for a backoff period, after a retryable error."""
+        """Makes calls avoid the node for a backoff period, after a timeout or a retryable error."""
+        self.last_failure_at = now
         self.is_well = False
         self._rest_seconds = decorrelated(self._rest_seconds, REST_SECONDS_MIN, REST_SECONDS_MAX, jitter)
         self._rests_until = now + self._rest_seconds

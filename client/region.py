@@ -75,7 +75,15 @@ TOO_OLD_TEXT = "a login with an identity token needs release 0.4.0 on the node"
 _NOT_OPEN = "the client is not open: use it inside `async with`, or call `open` first"
 _LIST_NODES = reading("ListNodes", ListNodesResponse)
 
-_encode = msgspec.msgpack.Encoder().encode
+
+def _plain_string(value: object) -> str:
+    """Converts a subclass of `str`, which msgspec refuses. Its own `__str__` may return itself, or another text."""
+    if not isinstance(value, str):
+        raise TypeError(f"a request can't contain a value of type {type(value).__name__}")
+    return str.__str__(value)
+
+
+_encode = msgspec.msgpack.Encoder(enc_hook=_plain_string).encode
 
 
 class RetryState:
@@ -288,6 +296,8 @@ class Region:
                         tries.unanswered |= lost.was_sent
                     except DeadlineExceeded as late:
                         tries.unanswered |= not isinstance(late, NotSentInTime)
+                        if not isinstance(late, NotSentInTime):
+                            node.mark_refused(self._clock(), self._jitter)
                         if not tries.unanswered and tries.last_error is None:
                             raise DeadlineExceeded(str(late)) from None
                         self._raise_outcome(tries, operation)
@@ -317,11 +327,14 @@ class Region:
 
     def _choose(self, tries: RetryState) -> KnownNode:
         """Returns the most preferred usable node that this call hasn't tried, or else the soonest to reconnect."""
+        # A write is never a probe: a node that is cut off from its leader would hold each one for seconds.
+        is_write = tries.request_id is not None
         for node in tries.nodes:
-            if node not in tries.failed_at and (node.is_well or node.is_usable(self._clock())):
+            if node not in tries.failed_at and (node.is_well or (not is_write and node.is_usable(self._clock()))):
                 return node
         untried = [node for node in tries.nodes if node not in tries.failed_at]
-        return min(untried or tries.nodes, key=lambda node: node.down_until)
+        # If all nodes rest, they take turns. Otherwise one that outlasts the timeout would get every call.
+        return min(untried or tries.nodes, key=lambda node: (node.down_until, node.last_failure_at))
 
     def _take_failure(self, node: KnownNode, tries: RetryState, reply: Reply[Raw], operation: str) -> None:
         """Records a retryable error response, and raises any other."""
@@ -417,7 +430,7 @@ class Region:
         if node.attempt is not None:
             patience = tries.deadline - self._runtime.now()
             if len(tries.nodes) > 1:
-                patience = min(patience, CONNECT_PATIENCE_SECONDS)
+                patience = min(patience / 2, CONNECT_PATIENCE_SECONDS)  # A silent node must leave time for the next.
             with anyio.move_on_after(patience):
                 await node.attempt.wait()
         tries.check_log_in(node)

@@ -258,8 +258,10 @@ class RenewingRegion(Region):
         self._due = max(self._environment.machine_seconds() + RENEW_AFTER_SECONDS_MIN, began + seconds)
 
     async def _switch_to(self, credentials: Credentials) -> None:
-        parts = credentials.access_key_id, credentials.secret_access_key
-        if not all(isinstance(part, str) and part and part.isprintable() for part in parts):
+        if not all(
+            isinstance(part, str) and part and part.isprintable()
+            for part in (credentials.access_key_id, credentials.secret_access_key)
+        ):
             raise errors.CredentialsUnavailable("the provider's access key id or secret is missing or malformed")
         pool = self._pool.for_credentials(credentials)
         try:

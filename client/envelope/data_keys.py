@@ -19,6 +19,7 @@ import anyio
 
 from keycluster.client.envelope.format import Suite, encode_context
 from keycluster.client.errors import KeyclusterError
+from keycluster.client.redaction import SecretBytes
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -164,7 +165,7 @@ class DataKeyCache:
             entry, request, now = self._entries.get(place), self._requests.get(place), self._now()
             if entry is not None and entry.allowance.take(now, plaintext_bytes):
                 self._entries.move_to_end(place)
-                return replace(entry.data_key, plaintext=bytes(entry.secret))
+                return replace(entry.data_key, plaintext=SecretBytes(entry.secret))
             if request is None or not request.allowance.take(now, plaintext_bytes):
                 # The lifetime starts now, because the key may be disabled while the response is in flight.
                 left = _Allowance(

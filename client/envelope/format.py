@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from keycluster.client.errors import EnvelopeError
 
+_BLOB_STARTS = (b"\x01\x01", b"\x01\x02")  # Of a ciphertext from Encrypt. A message of version 1 begins with 01 80.
 VERSION = 2
 MESSAGE_ID_BYTES = 32
 COMMITMENT_BYTES = 32
@@ -151,6 +152,8 @@ def decode_header(content: bytes) -> tuple[Header, int]:
 
     Raises `Incomplete` if more bytes are needed, and `EnvelopeError` as soon as the input is invalid.
     """
+    if content[:2] in _BLOB_STARTS:
+        raise EnvelopeError("this looks like a ciphertext from `encrypt`, not an envelope message: use `decrypt`")
     cursor = _Cursor(content)
     suite = _read_suite(cursor)
     message_id = cursor.take(MESSAGE_ID_BYTES)

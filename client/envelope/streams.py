@@ -39,6 +39,7 @@ from keycluster.client.errors import (
     NodeNotTrusted,
     NodesUnreachable,
 )
+from keycluster.client.redaction import SecretBytes
 from keycluster.client.related_keys import are_related, is_alias
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
@@ -179,11 +180,11 @@ async def decrypt_text(
     regions: RegionList[DataKeys] | None = None,
 ) -> bytes:
     """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
-    encoded = (text.encode("ascii", "replace") if isinstance(text, str) else to_bytes("text", text)).strip()
+    encoded = b"".join((text.encode("ascii", "replace") if isinstance(text, str) else to_bytes("text", text)).split())
     try:
         message = base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
-        raise EnvelopeError("the text is not Base64") from None
+        raise EnvelopeError("the text is not Base64, or is truncated") from None
     if base64.b64encode(message) != encoded:  # The signature can't tell two encodings of one message apart.
         raise EnvelopeError("the text is not Base64 in canonical form")
     reader = HeaderReader()
@@ -262,8 +263,16 @@ class _StreamCopier:
             self._progress(self.bytes_read)
 
 
-def _own_context(given: Mapping[str, str] | None) -> dict[str, str]:
+def _checked_context(given: Mapping[str, str] | None) -> dict[str, str]:
     context = dict(given or {})
+    for part in (*context, *context.values()):
+        if not isinstance(part, str):
+            raise TypeError(f"encryption_context must contain only strings, not {type(part).__name__}")
+    return context
+
+
+def _own_context(given: Mapping[str, str] | None) -> dict[str, str]:
+    context = _checked_context(given)
     for name in context:
         if name.startswith(RESERVED_PREFIX):
             raise EnvelopeError(f"names that start with {RESERVED_PREFIX} are reserved: {name}")
@@ -309,7 +318,7 @@ async def _new_data_key(
     made = await keys.generate_data_key(
         key_id=key_id, encryption_context=whole_context or None, number_of_bytes=DATA_KEY_BYTES
     )
-    return DataKey(made.plaintext, made.ciphertext_blob, made.key_id, whole_context, signing_key)
+    return DataKey(SecretBytes(made.plaintext), made.ciphertext_blob, made.key_id, whole_context, signing_key)
 
 
 def _unwritten(header: Header, required: Mapping[str, str] | None) -> dict[str, str]:
@@ -318,7 +327,7 @@ def _unwritten(header: Header, required: Mapping[str, str] | None) -> dict[str, 
     They may still be needed to decrypt the data key. Raises `EnvelopeError` if the header has a different value.
     """
     unwritten = {}
-    for name, value in (required or {}).items():
+    for name, value in _checked_context(required).items():
         found = header.context.get(name)
         if found is None:
             unwritten[name] = value
@@ -380,7 +389,7 @@ async def _open_data_key(keys: DataKeys, arn: str, alias: str | None, blob: byte
     opened = await keys.decrypt(ciphertext_blob=blob, encryption_context=context or None, key_id=alias or arn)
     if opened.key_id != arn and not are_related(opened.key_id, arn):
         raise EnvelopeError(f"the data key was decrypted under {opened.key_id}, not {arn}")
-    return opened.plaintext
+    return SecretBytes(opened.plaintext)
 
 
 def _candidates(header: Header, key_id: str | None) -> list[tuple[str, bytes]]:

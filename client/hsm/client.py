@@ -479,6 +479,9 @@ class HsmClient:
             if final is not None:
                 raise final
             if is_late:
+                # A hung first member takes half of every call's time, and the rest may never suffice for a login.
+                with self._lock:
+                    self._members.try_last(next(iter(errors)))
                 reasons = "; ".join(sorted(f"{member.node}: {error}" for member, error in errors.items()))
                 raise HsmUnavailable(f"no member of {credentials.cluster_id} is available ({reasons})")
             time.sleep(backoff.take())

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from keycluster.client.redaction import hides_locals
 from keycluster.cluster.types import NodeId
 
 FORMAT: Final = 1
@@ -58,6 +59,7 @@ class HsmCredentials:
     """The SHA-256 digest of the credentials file's content."""
 
 
+@hides_locals
 def read_credentials(path: Path) -> HsmCredentials:
     """Reads a file that `keycluster hsm user credentials` wrote. Raises `CredentialsError`."""
     try:

@@ -51,3 +51,6 @@ class KnownMembers:
 
     def prefer(self, member: MemberAddress) -> None:
         self.addresses = sorted(self.addresses, key=lambda each: each != member)
+
+    def try_last(self, member: MemberAddress) -> None:
+        self.addresses = sorted(self.addresses, key=lambda each: each == member)

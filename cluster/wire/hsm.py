@@ -131,6 +131,8 @@ def decode_refusal(body: Raw) -> HsmRefusal:
 class HsmMessage(Struct, frozen=True, array_like=True, gc=False):
     """The base class of all requests and responses on the HSM link."""
 
+    __rich_repr__ = None  # type: ignore[assignment]  # With msgspec's, rich and structlog would bypass `__repr__`.
+
 
 class HsmRequest(HsmMessage, frozen=True, gc=False):
     """The base class of requests to an HSM node."""

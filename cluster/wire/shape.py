@@ -31,6 +31,8 @@ class Shape(Struct, frozen=True, omit_defaults=True, rename="pascal"):
     Its `repr` shows only the length of bytes fields, because they include plaintexts, data keys and random bytes.
     """
 
+    __rich_repr__ = None  # type: ignore[assignment]  # With msgspec's, rich and structlog would bypass `__repr__`.
+
     def __repr__(self) -> str:
         members = ((name, getattr(self, name)) for name in self.__struct_fields__)
         shown = (f"{name}={_shown(name, value)}" for name, value in members if value is not None)

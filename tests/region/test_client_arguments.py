@@ -1,11 +1,13 @@
 """The client and the `data` commands take keys and data in every ordinary form, and name a wrong one."""
 
 import array
+import base64
 import ctypes
 import inspect
 import json
 import subprocess
 import sys
+import textwrap
 from itertools import pairwise
 
 import pytest
@@ -102,10 +104,32 @@ def test_any_buffer_stands_for_its_bytes(client):
 
 def test_text_may_come_from_a_file(client):
     text = client.encrypt_text(b"x", key_id=client.create_key().key_metadata.key_id)
-    for form in (text + "\n", f" {text}\r\n".encode(), memoryview(text.encode())):
+    for form in (text + "\n", f" {text}\r\n".encode(), memoryview(text.encode()), textwrap.fill(text)):
         assert client.decrypt_text(form) == b"x"
     with pytest.raises(errors.EnvelopeError, match="not Base64"):
         client.decrypt_text(text + "é")
+
+
+def test_a_ciphertext_of_encrypt_is_recognised(client):
+    blob = client.encrypt(key_id=client.create_key().key_metadata.arn, plaintext=b"x").ciphertext_blob
+    with pytest.raises(errors.EnvelopeError, match="use `decrypt`"):
+        client.decrypt_text(base64.b64encode(blob))
+
+
+def test_a_subclass_of_str_stands_for_its_characters(client):
+    class Marked(str):
+        __slots__ = ()
+
+        def __str__(self):
+            return self
+
+    key, marked, plain = client.create_key().key_metadata.arn, {Marked("a"): Marked("b")}, {"a": "b"}
+    blob = client.encrypt(key_id=Marked(key), plaintext=b"x", encryption_context=marked).ciphertext_blob
+    assert client.decrypt(ciphertext_blob=blob, encryption_context=plain).plaintext == b"x"
+    text = client.encrypt_text(b"x", key_id=key, encryption_context=marked)
+    assert client.decrypt_text(text, encryption_context=plain) == b"x"
+    with pytest.raises(TypeError, match="only strings, not int"):
+        client.encrypt_text(b"x", key_id=key, encryption_context={"a": 1})
 
 
 def test_envelope_decryption_checks_an_alias_even_if_the_data_key_is_cached(region, client):

@@ -42,6 +42,29 @@ async def test_hung_members_cost_at_most_the_timeout(tmp_path, monkeypatch, time
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("threads", [1, 4])
+@pytest.mark.parametrize("timeout_s", [0.25, 2])
+async def test_a_hung_member_is_left_if_half_the_timeout_is_too_short(tmp_path, monkeypatch, timeout_s, threads):
+    async def slowly(operate, *arguments, **options):
+        await trio.sleep(0.3 * timeout_s)
+        return await operate(*arguments, **options)
+
+    async def sign_at_the_second_attempt():
+        with pytest.raises(HsmUnavailable):
+            await sign_and_verify(alice, key)
+        await sign_and_verify(alice, key)
+
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        alice = await cluster.user("alice", places=[0], timeout_s=timeout_s)
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, Attributes())
+        for place, node in cluster.hsm.running.items():
+            monkeypatch.setattr(node.token, "operate", partial(slowly, node.token.operate) if place else hang)
+        async with trio.open_nursery() as nursery:
+            for _ in range(threads):
+                nursery.start_soon(sign_at_the_second_attempt)
+
+
+@pytest.mark.virtual_time
 async def test_an_operation_may_take_a_quarter_of_the_timeout(tmp_path, monkeypatch):
     async def slowly(operate, *arguments, **options):
         await trio.sleep(5)
