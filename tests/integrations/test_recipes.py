@@ -43,6 +43,8 @@ def test_sops_encrypts_and_needs_only_decrypt_to_decrypt(shell):
     shell.run("keycluster iam policy put secrets --user sops --allow kms:Decrypt --on alias/sops")
     assert shell.run(decrypt) == "password: correct horse\n"
     assert "DisabledException" in shell.run(f"keycluster key disable alias/sops; {decrypt}", status=128)
+    shell.run("keycluster key enable alias/sops; keycluster alias update alias/sops $(keycluster key create)")
+    assert "correct horse" in shell.run(decrypt)
 
 
 def test_vault_unseals_itself_after_a_crash_unless_its_key_is_disabled(shell):
