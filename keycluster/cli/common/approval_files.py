@@ -1,5 +1,6 @@
 """The files through which a command asks officers for approval, and the wait for their signatures."""
 
+import re
 import sys
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
@@ -8,13 +9,14 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import anyio
+import msgpack
 import msgspec
 
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file
 from keycluster.cli.common.output import CommandFailed, printable, when
 from keycluster.cli.common.secret_delivery import is_stop_requested
-from keycluster.cli.common.text_files import read_text_file
+from keycluster.cli.common.text_files import ascii_content, read_bytes
 from keycluster.cluster.crypto.approvals import ApprovalFailed, check_approval, quorums_of, request_id, shortfall
 from keycluster.cluster.wire.approvals import Approval, ApprovalRequest
 
@@ -23,6 +25,9 @@ FILE_BYTES_MAX: Final = 1 << 20
 REQUEST_SUFFIX: Final = ".request"
 APPROVAL_SUFFIX: Final = ".approval"
 _NOUNS: Final = {ApprovalRequest: "approval request", Approval: "approval"}
+_LAYOUT: Final = re.compile(r"[\s>`\u00ad\u200b]+")
+"""Characters that e-mail and chat programs add or remove when they wrap, quote or fence a text."""
+_NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/]")
 
 F = TypeVar("F", ApprovalRequest, Approval)
 
@@ -42,20 +47,41 @@ def request_lines(request: ApprovalRequest) -> list[str]:
 
 def write_signed_file(path: Path, content: F) -> None:
     """Writes a request or an approval as text that survives e-mail and chat. Raises CommandFailed or OSError."""
-    text = f"keycluster {_NOUNS[type(content)]} 1\n{b64encode(msgspec.msgpack.encode(content)).decode()}\n"
+    text = f"{_heading(type(content))}\n{b64encode(msgspec.msgpack.encode(content)).decode()}\n"
     write_file(path, text.encode(), replaces=FileKind.EMPTY, is_public=True)
 
 
 def read_signed_file(path: Path, kind: type[F]) -> F:
-    """Raises CommandFailed."""
+    """Finds a request or an approval in a file, which may be a whole pasted message. Raises CommandFailed."""
     noun = _NOUNS[kind]
-    heading, _, body = read_text_file(path, f"an {noun}", bytes_max=FILE_BYTES_MAX).strip().partition("\n")
-    if heading.strip() != f"keycluster {noun} 1":
+    text = ascii_content(read_bytes(path, f"an {noun}", bytes_max=FILE_BYTES_MAX))
+    _, *bodies = _LAYOUT.sub("", text).split(_LAYOUT.sub("", _heading(kind)))
+    if not bodies:
         raise CommandFailed(f"{path} is not an {noun}")
     try:
-        return msgspec.msgpack.decode(b64decode("".join(body.split()), validate=True), type=kind)
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+        first, *others = (msgspec.msgpack.decode(_leading_value(body), type=kind) for body in bodies)
+    except (ValueError, RecursionError, msgspec.MsgspecError, msgpack.UnpackException):
         raise CommandFailed(f"{path} is truncated or damaged") from None
+    if any(other != first for other in others):
+        raise CommandFailed(f"{path} has more than one {noun}: save each in its own file")
+    return first
+
+
+def _heading(kind: type[F]) -> str:
+    return f"keycluster {_NOUNS[kind]} 1"
+
+
+def _leading_value(text: str) -> bytes:
+    """Returns the msgpack value whose Base64 begins the text.
+
+    The value's own lengths tell it from a "Thanks" that follows. An end marker would lock out earlier releases.
+    """
+    digits = _NOT_BASE64.split(text, maxsplit=1)[0]
+    content = b64decode(digits + "A" * (-len(digits) % 4))[: len(digits) * 3 // 4]  # The last group may be partial.
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(content)
+    unpacker.skip()
+    return content[: unpacker.tell()]
 
 
 async def collect_approvals(
@@ -108,8 +134,12 @@ class _Inbox:
         self._used.append(path)
 
     def read(self) -> list[Approval]:
-        """Verifies the new files, and reports each invalid one once. Returns all valid approvals so far."""
-        for path in sorted(set(self._directory.glob(f"*{APPROVAL_SUFFIX}")) - set(self._used)):
+        """Verifies the new files, and reports each skipped one once. Returns all valid approvals so far."""
+        for path in sorted(set(self._directory.glob("*")) - set(self._used)):
+            if APPROVAL_SUFFIX not in path.name.lower():  # An editor may have appended ".txt".
+                if path.suffix != REQUEST_SUFFIX and not path.name.startswith("."):  # Hidden: still being written.
+                    self._report(f"ignored: {path}: its name lacks {APPROVAL_SUFFIX}")
+                continue
             try:
                 approval = read_signed_file(path, Approval)
                 name = check_approval(approval, self._request)

@@ -15,6 +15,7 @@ import os
 import re
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -255,7 +256,10 @@ def _named(target: Path, shown: Path, check: Check) -> Iterator[Target]:
 
 @contextmanager
 def _removed_at_signals(path: Path) -> Iterator[None]:
-    """Removes the file before a signal terminates this process."""
+    """Removes the file before a signal terminates this process. Only the main thread can install the handlers."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
 
     def end(number: int, frame: FrameType | None) -> None:
         with suppress(OSError):  # Windows doesn't remove an open file.

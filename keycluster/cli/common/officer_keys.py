@@ -27,7 +27,7 @@ from keycluster.cli.common.file_kinds import SEALED_MAGIC, FileKind
 from keycluster.cli.common.files import written
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.secret_input import read_secret
-from keycluster.cli.common.text_files import read_bytes
+from keycluster.cli.common.text_files import ascii_content, read_bytes
 from keycluster.cluster.crypto.approvals import (
     ApprovalFailed,
     check_quorum,
@@ -50,7 +50,7 @@ from keycluster.cluster.wire.approvals import (
 )
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, passphrase_seal_for, seal_bytes
-from keycluster.node.system.environment import real_environment
+from keycluster.node.system.environment import RealClock, RealEntropy
 
 KEY_QUESTION: Final = "Passphrase of your officer's key"
 
@@ -59,7 +59,7 @@ APPROVAL_S_WARNED = 300
 
 
 def new_key(options: argparse.Namespace, output: Output) -> None:
-    public_path, entropy = Path(f"{options.out}.pub"), real_environment().entropy
+    public_path, entropy = Path(f"{options.out}.pub"), RealEntropy()
     with (
         written(options.out, replaces=FileKind.EMPTY) as private_file,
         written(public_path, replaces=FileKind.EMPTY, is_public=True) as public_file,
@@ -104,7 +104,7 @@ def read_quorum(options: argparse.Namespace, *, has_unattended_backups: bool = F
 
 def approve(options: argparse.Namespace, output: Output) -> None:
     request = read_signed_file(options.request, ApprovalRequest)
-    if real_environment().clock.wall() // SECOND > expiry_of(request):
+    if RealClock().wall() // SECOND > expiry_of(request):
         raise CommandFailed(f"the request expired at {when(expiry_of(request))}", hint="have the command run again")
     print(*request_lines(request), sep="\n", file=sys.stderr)
     if not options.yes:
@@ -137,7 +137,7 @@ def _approver(argument: str) -> Approver:
         hint = "a name has up to 40 letters, digits, `.`, `_`, `@` and `-`"
         raise CommandFailed(f"--officer takes NAME=FILE, not {argument!r}", hint=hint, status=2)
     try:
-        key = load_pem_public_key(read_bytes(Path(file), "an officer's public key"))
+        key = load_pem_public_key(ascii_content(read_bytes(Path(file), "an officer's public key")).encode())
     except (ValueError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
@@ -149,6 +149,8 @@ def _private_key(path: Path, passphrase_file: Path | None) -> ec.EllipticCurvePr
     """Reads a key that `new-key` has sealed, or one in PEM."""
     content = read_bytes(path, "an officer's private key")
     is_sealed = content.startswith(SEALED_MAGIC)
+    if not is_sealed:
+        content = ascii_content(content).encode()
     is_encrypted = is_sealed or b"ENCRYPTED" in content
     passphrase = read_secret(passphrase_file, KEY_QUESTION).encode() if is_encrypted else b""
     try:
