@@ -7,8 +7,6 @@ interpreter has loaded already.
 import _signal  # type: ignore[import-not-found]  # `signal` takes milliseconds to load.
 import sys
 
-IS_LINUX = sys.platform == "linux"
-
 
 def main() -> int:
     """Runs one command and returns its exit status."""
@@ -29,7 +27,7 @@ def main() -> int:
 
 def _run(*, catch_interrupts: bool) -> int:
     noun = next((word for word in sys.argv[1:] if word != "--json"), "")
-    if IS_LINUX and noun in ("node", "hsm"):  # A server starts without loading the command line.
+    if noun in ("node", "hsm") and _may_serve():  # A server starts without loading the command line.
         from keycluster.node.main import parse_server_command, run_server  # noqa: PLC0415
 
         if (options := parse_server_command(sys.argv[1:])) is not None:
@@ -37,6 +35,12 @@ def _run(*, catch_interrupts: bool) -> int:
     from keycluster.cli.main import main as run  # noqa: PLC0415
 
     return run(catch_interrupts=catch_interrupts)
+
+
+def _may_serve() -> bool:
+    from keycluster.node.system.operating_system import IS_LINUX  # noqa: PLC0415
+
+    return IS_LINUX or "--parent" in sys.argv  # On macOS, only as a child of `dev`.
 
 
 def _is_interrupt(error: BaseException | None) -> bool:

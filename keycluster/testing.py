@@ -150,7 +150,7 @@ def local_region(
 ) -> Iterator[LocalRegion]:
     """Runs a new region in a temporary directory. Raises RegionFailed.
 
-    The region also stops if the calling thread exits or its process is killed.
+    The region also stops if the calling process is killed or, on Linux, the calling thread exits.
     """
     with TemporaryDirectory(prefix="keycluster-test-") as temporary:
         directory, output = Path(temporary, "region"), Path(temporary, "output")

@@ -13,7 +13,7 @@ from typing import Final
 
 from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.examples import examples_of
-from keycluster.cli.linux_only import SERVER_COMMANDS
+from keycluster.cli.linux_only import ALSO_ON_MACOS, SERVER_COMMANDS
 from keycluster.cli.old_spellings import IMPLIED_VERBS, RENAMED_COMMANDS, RENAMED_FLAGS
 from keycluster.cli.parser import all_commands
 from keycluster.cli.tree import build_parser
@@ -29,7 +29,7 @@ _PAGE: Final = """\
 
 This page lists every `keycluster` command. `keycluster help COMMAND` prints the same information, and
 `keycluster --version` prints the release and the Git commit that it was built from.
-Commands marked "Linux only" run a node or need its code; all others are also written for
+Commands marked "Linux only" run a node or need its code; unmarked ones are also written for
 [macOS and Windows](files.md#macos-and-windows).
 
 | group | commands |
@@ -134,7 +134,7 @@ def _command(name: str, summary: str, parser: argparse.ArgumentParser, shared: l
     yield f"{'####' if ' ' in name else '###'} {name}"
     description = _capitalised(parser.description or summary).removesuffix(".") + "."
     subcommands = list(_subcommands(parser))
-    notes = " Linux only." if name in SERVER_COMMANDS else ""
+    notes = " Not on Windows." if name in ALSO_ON_MACOS else " Linux only." if name in SERVER_COMMANDS else ""
     notes += "" if subcommands or _connection_arguments(parser) else " No connection options."
     yield _wrapped(_markdown(description) + notes)
     for word, inner_summary, inner in subcommands:

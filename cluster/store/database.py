@@ -356,6 +356,7 @@ def _set_up(connection: apsw.Connection, path: Path) -> None:
     if connection.pragma("page_size") != PAGE_BYTES:
         raise StoreDamaged(path, "its page size is wrong")
     connection.pragma("synchronous", "FULL")
+    connection.pragma("fullfsync", True)  # For macOS, whose `fsync` leaves writes in the drive's cache.
     connection.pragma("secure_delete", True)
     # Otherwise a statement that modifies more than 16 pages writes its rollback journal to a file in /var/tmp.
     connection.pragma("temp_store", "MEMORY")

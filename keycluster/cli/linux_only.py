@@ -1,4 +1,4 @@
-"""Rejects server commands on macOS and Windows. All other commands work there."""
+"""Rejects server commands on macOS and Windows, except `dev` on macOS. All other commands work there."""
 
 import argparse
 from typing import Final
@@ -14,6 +14,8 @@ SERVER_COMMANDS: Final = (
 )  # fmt: skip
 """Commands that run a node, open its data directory, or use its network stack. Subcommands are included."""
 
+ALSO_ON_MACOS: Final = ("dev",)
+
 _SYSTEM_NAMES: Final = {"darwin": "macOS", "win32": "Windows"}
 
 
@@ -26,6 +28,9 @@ def mark_server_commands(root: RootParser) -> None:
 def check_system(options: argparse.Namespace) -> None:
     """Raises CommandFailed if the chosen command can't run on this operating system."""
     command = getattr(options, "needs_linux", None)
+    if system.PLATFORM == "darwin" and command in ALSO_ON_MACOS:
+        return
     if command is not None and system.PLATFORM != "linux":
         name = _SYSTEM_NAMES.get(system.PLATFORM, system.PLATFORM)
-        raise CommandFailed(f"`keycluster {command}` needs Linux; on {name} only the client commands work")
+        working = "`dev` and the client commands" if system.PLATFORM == "darwin" else "the client commands"
+        raise CommandFailed(f"`keycluster {command}` needs Linux; on {name} only {working} work")

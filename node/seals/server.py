@@ -72,10 +72,10 @@ class SealServer:
         self._data, self._disk = monitor.owner.data, monitor.owner.disk
 
     def actors(self) -> list[ActorSpec]:
-        return [
-            ActorSpec("seal tests", self._monitor.run, OnFailure.RESTART),
-            ActorSpec("seal commands", self.run, OnFailure.RESTART),
-        ]
+        actors = [ActorSpec("seal tests", self._monitor.run, OnFailure.RESTART)]
+        if hasattr(socket, "SO_PEERCRED"):  # macOS has neither this, nor abstract sockets, nor the `seal` commands.
+            actors.append(ActorSpec("seal commands", self.run, OnFailure.RESTART))
+        return actors
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         prefix = await self._disk.run(partial(control.name_prefix, self._data))

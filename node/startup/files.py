@@ -16,6 +16,7 @@ from keycluster.node.startup.paths import can_be_made, user_name
 from keycluster.node.storage.data_directory import LOCK_NAME, LOG_FOLDER, STATE_FOLDER, holds_node, is_unfinished
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.environment import RealClock, RealDisk
+from keycluster.node.system.operating_system import open_descriptors
 
 
 def is_running(data: Path, disk: Disk) -> bool:
@@ -81,9 +82,9 @@ def _check_databases(data: Path, *, is_in_use: bool) -> Iterator[Finding]:
 
 def _is_open(file: Path) -> bool:
     named = file.stat()
-    for descriptor in Path("/proc/self/fd").iterdir():
+    for descriptor in open_descriptors():
         with suppress(OSError):
-            if os.path.samestat(named, os.fstat(int(descriptor.name))):
+            if os.path.samestat(named, os.fstat(descriptor)):
                 return True
     return False
 

@@ -46,6 +46,7 @@ from keycluster.cluster.types import Instant, WallTime
 from keycluster.node.system import page_cache
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
+from keycluster.node.system.operating_system import IS_LINUX, sync_data, sync_file
 
 if TYPE_CHECKING:
     from keycluster.node.system.bucket import S3Bucket
@@ -78,10 +79,10 @@ X25519_KEY_BYTES = 32
 
 
 class RealClock:
-    """Reads the wall clock and CLOCK_BOOTTIME, which, unlike CLOCK_MONOTONIC, keeps running during suspend."""
+    """Reads the wall clock and a clock that counts suspend: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS."""
 
     def now(self) -> Instant:
-        return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
+        return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC))
 
     def wall(self) -> WallTime:
         return WallTime(time.time_ns())
@@ -220,7 +221,7 @@ class RealDisk:
         descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
         try:
             _write_all(descriptor, content)
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
         unfinished.rename(path)
@@ -234,7 +235,7 @@ class RealDisk:
         try:
             try:
                 _write_all(descriptor, content)
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
             path.hardlink_to(unfinished)
@@ -266,7 +267,7 @@ class RealDisk:
         while left:
             left = left[os.pwrite(file.descriptor, left, offset + len(content) - len(left)) :]
         if synced:
-            os.fdatasync(file.descriptor)
+            sync_data(file.descriptor)
         if is_new and synced:
             _sync_folder(path.parent)
 
@@ -291,7 +292,7 @@ class RealDisk:
             self._threads_until = began + self._threads_s
         if not await kernel_sync.sync(file.descriptor):
             self._kernel_sync = None
-            await self.run(lambda: os.fdatasync(file.descriptor))
+            await self.run(lambda: sync_data(file.descriptor))
 
     def read_at(self, path: Path, offset: int, count: int) -> bytes:
         with path.open("rb") as file:
@@ -316,7 +317,7 @@ class RealDisk:
     def rename(self, old: Path, new: Path) -> None:
         descriptor = os.open(old, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
         old.rename(new)
@@ -392,7 +393,7 @@ class MountedDisk(RealDisk):
 
 def real_environment(variables: Renewable[Mapping[str, str]] = os.environ) -> Environment:
     """Creates the production environment. Call it once per node or command. `variables` are for buckets."""
-    # Needs Linux, unlike the commands that only read files or buckets through this module.
+    # Fails on Windows, unlike the commands that only read files or buckets through this module.
     from keycluster.node.system.helper_process import open_helper  # noqa: PLC0415
     from keycluster.node.system.network import RealNetwork, dial_https  # noqa: PLC0415
 
@@ -433,6 +434,6 @@ def _sync_folder(folder: Path) -> None:
     """Makes new names and renames in the directory durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)

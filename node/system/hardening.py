@@ -5,7 +5,8 @@ run with a TLS key log, and makes new files private. Memory isn't wiped afterwar
 It also raises the limit on open files as far as the system allows, so that connections don't use up all descriptors,
 and makes `malloc` return large buffers to the system.
 
-Call `harden` first in every process that will hold secrets, including the children of `dev`.
+Call `harden` first in every process that will hold secrets, including the children of `dev`. On macOS, where only
+`dev` runs, it stops neither debuggers nor swapping.
 """
 
 import ctypes
@@ -14,6 +15,7 @@ import resource
 import signal
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
@@ -23,8 +25,11 @@ from types import TracebackType
 from typing import Any
 
 from keycluster.cluster.command_failure import CommandFailed
+from keycluster.node.system.operating_system import IS_LINUX
 
 PRIVATE_UMASK = 0o077
+PARENT_POLL_S = 0.5
+MACOS_OPEN_MAX = 10_240
 
 # <sys/prctl.h>, <sys/mman.h>, <linux/capability.h>
 PR_SET_PDEATHSIG = 1
@@ -58,7 +63,7 @@ class Hardening:
     seal_warning: str | None = None
     """A warning that others can read the node's seal, or None if they can't."""
     has_swap: bool = True
-    """False if the machine had no swap space when the process started."""
+    """False if the machine had no swap space when the process started, and on macOS, which encrypts its swap."""
 
 
 def harden(environment: Mapping[str, str] | None = None) -> Hardening:
@@ -67,8 +72,10 @@ def harden(environment: Mapping[str, str] | None = None) -> Hardening:
     os.umask(PRIVATE_UMASK)
     _forbid_core_dumps()
     _raise_descriptor_limit()
-    _return_large_buffers()
     hide_locals()
+    if not IS_LINUX:
+        return Hardening(swap_excluded=False, has_swap=False)
+    _return_large_buffers()
     return Hardening(swap_excluded=_exclude_swap(), has_swap=_has_swap())
 
 
@@ -88,12 +95,21 @@ def child_environment(environment: Mapping[str, str] | None = None) -> MutableMa
 
 
 def die_with_parent(parent: int, *, signal_number: int = signal.SIGTERM) -> None:
-    """Has the kernel send this process `signal_number` when its parent exits, for whatever reason.
+    """Has this process receive `signal_number` when its parent exits, for whatever reason.
 
     Used by the nodes of `dev` and by request servers. Call it in the child; `parent` is the pid that the parent passed
     to it. If the parent exited before this call, the child has already been reparented, and this raises `SystemExit`.
     """
-    _prctl(PR_SET_PDEATHSIG, signal_number)
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(PARENT_POLL_S)
+        os.kill(os.getpid(), signal_number)
+
+    if IS_LINUX:
+        _prctl(PR_SET_PDEATHSIG, signal_number)
+    else:
+        threading.Thread(target=watch, name="parent watch", daemon=True).start()
     if os.getppid() != parent:
         raise SystemExit(128 + signal_number)
 
@@ -116,6 +132,8 @@ def unlock_memory() -> None:
 
 def _forbid_core_dumps() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if not IS_LINUX:
+        return
     # The kernel ignores the limit if core_pattern pipes dumps to a program (core(5)), but it respects this flag.
     _prctl(PR_SET_DUMPABLE, 0)
     if is_dumpable():
@@ -128,8 +146,9 @@ def _raise_descriptor_limit() -> None:
     The usual soft limit of 1,024 is for programs that call select(2). A node's ports accept more connections than that.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft = hard if IS_LINUX else min(hard, MACOS_OPEN_MAX)  # macOS may refuse its "unlimited", and starts with 256.
     with suppress(ValueError, OSError):  # Fails if the system's own limit was lowered since. Then the old one stays.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 def _return_large_buffers() -> None:

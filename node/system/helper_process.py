@@ -17,6 +17,7 @@ import trio
 
 from keycluster.cluster.environment import HelperFailed, HelperProcess, Renewable, present
 from keycluster.node.system.helpers import piped_process
+from keycluster.node.system.operating_system import IS_LINUX
 
 LENGTH_BYTES: Final = 4
 MESSAGE_BYTES_MAX: Final = 4 << 20
@@ -78,9 +79,12 @@ async def open_helper(
 
 
 def yield_to_node(*, memory_bytes_max: int) -> None:
-    """Lowers this helper's CPU priority, limits its memory, and makes it the first choice of the OOM killer."""
+    """Lowers this helper's CPU priority. On Linux, also limits its memory and offers it first to the OOM killer."""
     with suppress(OSError):  # A sandbox may forbid any of these.
         os.nice(NICENESS)
+    if not IS_LINUX:
+        return
+    with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     threading.stack_size(STACK_BYTES)
     with suppress(OSError, ValueError):

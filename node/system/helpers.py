@@ -12,6 +12,7 @@ import trio
 
 from keycluster.cluster.environment import HelperFailed
 from keycluster.node.system.memory_budget import jobs_max
+from keycluster.node.system.operating_system import IS_LINUX, allowed_cores
 from keycluster.node.system.resources import usable_memory
 
 T = TypeVar("T")
@@ -39,7 +40,7 @@ class RealHelpers:
 
     @property
     def cores(self) -> int:
-        return len(os.sched_getaffinity(0))
+        return allowed_cores()
 
     async def compute(self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work)
@@ -100,7 +101,7 @@ class _WhenIdle:
     """A trio task status that sets the started process to SCHED_IDLE, so that any other process preempts it."""
 
     def started(self, value: trio.Process | None = None) -> None:
-        if value is not None:
+        if value is not None and IS_LINUX:
             with suppress(OSError):  # The process has already exited, or a sandbox forbids this.
                 os.sched_setscheduler(value.pid, os.SCHED_IDLE, os.sched_param(0))
 

@@ -7,11 +7,14 @@ the process's POSIX locks on it, including SQLite's.
 import os
 import sys
 
+from keycluster.node.system.operating_system import IS_LINUX
+
 
 def evict(path: bytes) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        if IS_LINUX:
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
     finally:
         os.close(descriptor)
 

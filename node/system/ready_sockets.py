@@ -14,6 +14,8 @@ from typing import Final
 
 import trio
 
+from keycluster.node.system.operating_system import open_poller
+
 READY_AT_ONCE: Final = 128
 """The maximum number of sockets read per event loop iteration. The others go first in the next one."""
 
@@ -42,7 +44,7 @@ class ReadySockets:
 
     def __init__(self, traffic: Traffic) -> None:
         self.traffic = traffic
-        self._epoll = select.epoll()
+        self._poller = open_poller()
         self._watched: dict[int, tuple[_Step, _Step]] = {}
 
     def watch(self, descriptor: int, read: _Step, proceed: _Step) -> None:
@@ -51,23 +53,23 @@ class ReadySockets:
         In each event loop iteration in which the socket is readable, `read` is called once, and `proceed` is called
         after the reads of all sockets.
         """
-        self._epoll.register(descriptor, select.EPOLLIN)
+        self._poller.register(descriptor, select.POLLIN)  # Equals EPOLLIN, which macOS lacks.
         self._watched[descriptor] = read, proceed
 
     def forget(self, descriptor: int) -> None:
         """Stops watching a socket. Call this before closing it."""
         del self._watched[descriptor]
-        self._epoll.unregister(descriptor)
+        self._poller.unregister(descriptor)
 
     async def run(self) -> None:
         """Serves ready sockets until cancelled."""
         while True:
-            await trio.lowlevel.wait_readable(self._epoll)
+            await trio.lowlevel.wait_readable(self._poller)
             self._serve_ready()
 
     def _serve_ready(self) -> None:
         watched, afterwards = self._watched, []
-        for descriptor, _ in self._epoll.poll(0, READY_AT_ONCE):
+        for descriptor, _ in self._poller.poll(0, READY_AT_ONCE):
             if descriptor in watched:  # Reading an earlier socket may have closed this one.
                 read, proceed = watched[descriptor]
                 read()
@@ -76,5 +78,5 @@ class ReadySockets:
             proceed()
 
     def close(self) -> None:
-        trio.lowlevel.notify_closing(self._epoll)
-        self._epoll.close()
+        trio.lowlevel.notify_closing(self._poller)
+        self._poller.close()

@@ -6,6 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from keycluster.node.system.operating_system import allowed_cores
+
 OWN_GROUPS: Final = Path("/proc/self/cgroup")
 GROUPS: Final = Path("/sys/fs/cgroup")
 
@@ -22,7 +24,7 @@ def usable_memory(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> in
 
 def usable_cores(*, own_groups: Path = OWN_GROUPS, groups: Path = GROUPS) -> int:
     """Returns the number of usable cores. A CPU quota from a container or systemd's `CPUQuota` is rounded up."""
-    limits = [len(os.sched_getaffinity(0))]
+    limits = [allowed_cores()]
     for folder in _folders("cpu", own_groups, groups):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):

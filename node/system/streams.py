@@ -28,6 +28,7 @@ import trio
 from keycluster.cluster.environment import Receiver, SendRest
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.settings.addresses import join_address
+from keycluster.node.system.operating_system import IS_LINUX
 from keycluster.node.system.ready_sockets import ReadySockets
 
 SOCKET_READ_BYTES = 65_536
@@ -58,7 +59,8 @@ class PlainStream:
         connected.setblocking(False)
         if connected.family in (socket.AF_INET, socket.AF_INET6):
             # Otherwise the last small response of a batch waits 40 ms for the other side's delayed ACK.
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with contextlib.suppress(OSError):  # macOS refuses after a reset, which the first receive reports.
+                connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = connected
         self._port = port
         self._reader: trio.lowlevel.Task | None = None
@@ -176,9 +178,10 @@ class PlainStream:
         """Has the kernel close the connection if the other side acknowledges nothing for `seconds`, busy or idle.
 
         Otherwise, while the network is down, TCP retransmits for a quarter of an hour with growing back-off. Once the
-        network is back, the bytes might still wait for minutes.
+        network is back, the bytes might still wait for minutes. On macOS all nodes are on one machine, and need none
+        of this.
         """
-        if self._socket.family in (socket.AF_INET, socket.AF_INET6):
+        if IS_LINUX and self._socket.family in (socket.AF_INET, socket.AF_INET6):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, seconds * 1_000)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import (
 from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import Renewable, TlsIdentity, Trusted, each_of, present
 from keycluster.node.system.client_hello import groups_in, is_cheap, should_use_p256, system_groups
-from keycluster.node.system.descriptors import open_memory_file
+from keycluster.node.system.descriptors import transient_path
 
 CERTIFICATE_SESSIONS_MAX: Final = 32
 """The most TLS 1.2 sessions with client certificates that a context caches before it is replaced.
@@ -142,7 +142,7 @@ def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
 def load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
     """Loads certificates and private key into the context.
 
-    Python's `ssl` reads them only from files. So it gets an in-memory file, in which the key is encrypted under a
+    Python's `ssl` reads them only from files. So it gets a transient file, in which the key is encrypted under a
     one-time password.
     """
     password = os.urandom(32).hex().encode()
@@ -151,10 +151,5 @@ def load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
     certificates = [x509.load_der_x509_certificate(der) for der in (identity.certificate, *identity.chain)]
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
     pem += private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
-    descriptor = open_memory_file("tls-identity")
-    try:
-        with os.fdopen(descriptor, "wb", closefd=False) as file:
-            file.write(pem)
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=password)
-    finally:
-        os.close(descriptor)
+    with transient_path("tls-identity", pem) as path:
+        context.load_cert_chain(path, password=password)

@@ -10,11 +10,14 @@ import pytest
 
 from keycluster import SyncKeyClient
 from keycluster.cli.linux_only import SERVER_COMMANDS
+from tests.support.officers import officer_options
 from tests.support.other_systems import PLATFORMS, command
 from tests.support.paths import TESTS
 from tests.support.region.dev_region import dev_region
+from tests.support.waiting import wait_for
 from tests.support.workflows import script_of
 
+MAIN = "from keycluster.__main__ import main; raise SystemExit(main())"
 RUN_LINES = """
 import contextlib, io, json, shlex, sys
 from keycluster.__main__ import main
@@ -65,7 +68,7 @@ CLIENT_LINES = (
     "completion zsh",
 )
 SERVER_LINES = (
-    "dev --dir region", "node --config c", "init --config c --endpoints e", "join --config c --token-file t",
+    "dev --processes 2", "node --config c", "init --config c --endpoints e", "join --config c --token-file t",
     "recover --config c", "restore b --config c --endpoints e", "config check c", "seal change --config c --key-file k",
     "access-key recover --config c --save s", "hsm status --tenant t", "bench", "simulate --core", "torture --dir d",
     "kubernetes-kms --key k --socket s", "kubernetes-init --settings s --pod p --host h", "setup", "key take-back b",
@@ -125,9 +128,32 @@ def test_server_commands_say_that_they_need_linux(system, tmp_path):
     results = json.loads(run(system, RUN_LINES, *SERVER_LINES, cwd=tmp_path))
     for name, (_, status, errors) in zip(SERVER_COMMANDS, results, strict=True):
         assert status in (1, 2)
+        if (name, system) == ("dev", "macOS"):
+            assert "several processes per node need Linux" in errors
+            continue
         assert f"`keycluster {name}` needs Linux; on {system}" in errors
         assert errors.count("\n") == 1
     assert not list(tmp_path.iterdir())
+
+
+def test_an_officer_approves_a_waiting_command(system, region, tmp_path):
+    (tmp_path / "passphrase").write_text("long enough for an officer")
+    run(system, MAIN, "region", "quorum", "new-key", "o.key", "--passphrase-file=passphrase", cwd=tmp_path)
+    (tmp_path / "o.pub").write_text((tmp_path / "o.key.pub").read_text(), encoding="utf-16")
+    options = [*officer_options(tmp_path, "ab"), "--officer=o=o.pub", f"--endpoints={region.endpoints_file}"]
+    words, log = command(system, MAIN, "region", "quorum", "set", *options, "--approvals=inbox"), tmp_path / "log"
+    with log.open("w") as errors, subprocess.Popen(words, stderr=errors, cwd=tmp_path) as waiting:
+        try:
+            wait_for(lambda: waiting.poll() is not None or "waiting for approval" in log.read_text())
+            assert waiting.poll() is None, log.read_text()
+            [request] = tmp_path.glob("inbox/*.request")
+            (tmp_path / "inbox/message.txt").touch()
+            options = ["--key-file=o.key", "--passphrase-file=passphrase", "--yes", "--out=inbox/o.approval.txt"]
+            run(system, MAIN, "region", "quorum", "approve", request, *options, cwd=tmp_path)
+            wait_for(lambda: "approved by o" in log.read_text(), explain=log.read_text)
+        finally:
+            waiting.kill()
+    assert log.read_text().count("ignored: ") == log.read_text().count("message.txt: its name lacks .approval") == 1
 
 
 def test_both_clients_work(system, region):

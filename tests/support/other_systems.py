@@ -4,15 +4,21 @@
 find calls that behave differently there.
 """
 
+import errno
 import importlib
+import os
+import select
 import sys
+from types import SimpleNamespace
 
 _NOT_ON_MACOS = {
     "os": "O_TMPFILE O_PATH O_DIRECT O_NOATIME getrandom sched_getaffinity sched_setaffinity fdatasync eventfd "
-    "memfd_create pidfd_open posix_fallocate posix_fadvise pipe2 splice copy_file_range getxattr",
+    "memfd_create pidfd_open posix_fallocate posix_fadvise pipe2 splice copy_file_range getxattr "
+    "sched_setscheduler sched_param SCHED_BATCH SCHED_IDLE waitid getresuid setresuid setresgid",
+    "select": "epoll EPOLLIN",
     "time": "CLOCK_BOOTTIME CLOCK_TAI",
     "signal": "SIGPWR SIGRTMIN SIGRTMAX pidfd_send_signal sigtimedwait sigwaitinfo",
-    "socket": "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_CORK TCP_QUICKACK SO_PEERCRED SOCK_CLOEXEC",
+    "socket": "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_CORK TCP_QUICKACK SO_PEERCRED SOCK_CLOEXEC SOCK_SEQPACKET",
 }
 _NOT_ON_WINDOWS_EITHER = {
     "os": "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK O_SYNC O_DSYNC geteuid getuid getgid getegid fchmod fchown "
@@ -23,8 +29,7 @@ _NOT_ON_WINDOWS_EITHER = {
     "socket": "SO_REUSEPORT MSG_DONTWAIT",
 }
 _MODULES_NOT_ON_WINDOWS = ("fcntl", "resource", "termios", "pwd", "grp", "pty", "tty")
-_NEED_LINUX = ("keycluster.node.system.descriptors", "keycluster.node.system.ready_sockets")
-"""These load glibc and use epoll. Neither can be removed here: the event loops need them."""
+_LINUX_C_FUNCTIONS = ("prctl", "sysinfo", "mallopt", "malloc_trim", "memfd_create", "mlockall", "syscall")
 PLATFORMS = {"macOS": "darwin", "Windows": "win32"}
 
 
@@ -33,25 +38,42 @@ def command(system, code, *arguments):
     return [sys.executable, __file__, system, code, *map(str, arguments)]
 
 
-def _imitate(system):
+def variables(system, directory):
+    """Returns an environment in which every Python process imitates `system`, including a node's helpers."""
+    directory.mkdir()
+    (directory / "other_systems.py").symlink_to(__file__)
+    (directory / "sitecustomize.py").write_text(f"import other_systems\nother_systems.imitate({system!r})\n")
+    return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [str(directory), os.getenv("PYTHONPATH")]))}
+
+
+def _hide_linux(event, arguments):
+    if event == "ctypes.dlsym" and arguments[1] in _LINUX_C_FUNCTIONS:
+        raise AttributeError(arguments[1])
+    if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith(("/proc/", "/sys/")):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
+
+
+def imitate(system):
     # Libraries choose their implementation on import, and have to keep the one for the real kernel.
     for library in ("asyncio", "trio", "anyio._backends._asyncio", "anyio._backends._trio", "getpass", "tempfile"):
         importlib.import_module(library)
     sys.modules["tempfile"]._O_TMPFILE_WORKS = False  # It has looked for `os.O_TMPFILE` on import.
-    sys.modules.update(dict.fromkeys(_NEED_LINUX))
+    sys.modules["trio._core._io_epoll"].select = sys.modules["selectors"].select = SimpleNamespace(**vars(select))
+    sys.addaudithook(_hide_linux)
     tables = [_NOT_ON_MACOS]
     if system == "Windows":
+        sys.modules["keycluster.node.system.descriptors"] = None  # `ctypes.CDLL(None)` fails there.
         tables.append(_NOT_ON_WINDOWS_EITHER)
         sys.modules.update(dict.fromkeys(_MODULES_NOT_ON_WINDOWS))
     for table in tables:
         for module, names in table.items():
             for name in names.split():
                 vars(importlib.import_module(module)).pop(name, None)
+    importlib.import_module("keycluster.node.system.operating_system").IS_LINUX = False
     importlib.import_module("keycluster.client.system").PLATFORM = PLATFORMS[system]
-    importlib.import_module("keycluster.__main__").IS_LINUX = False
 
 
 if __name__ == "__main__":
     _, _system, _code, *sys.argv[1:] = sys.argv
-    _imitate(_system)
+    imitate(_system)
     exec(_code, {"__name__": "__main__"})

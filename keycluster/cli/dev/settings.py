@@ -31,6 +31,7 @@ from keycluster.node.identity.access_keys import (
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.settings.values import parse_objects
 from keycluster.node.system.environment import RealEntropy
+from keycluster.node.system.operating_system import IS_LINUX
 
 HOST = "127.0.0.1"
 FILE_NAME = DEV_SETTINGS
@@ -150,6 +151,8 @@ def settle(options: argparse.Namespace, folder: Path) -> DevSettings:
         if not 1 <= options.processes <= PROCESSES_MAX:
             raise CommandFailed(f"--processes: 1 to {PROCESSES_MAX}, not {options.processes}")
         settings.processes = options.processes
+    if settings.processes > 1 and not IS_LINUX:
+        raise CommandFailed("several processes per node need Linux", hint="give --processes 1")
     ports = _Ports(options.port_base, settings.ports)
     for name in _region_names(options.regions, settings, folder):
         _add_nodes(options, settings.regions.setdefault(name, []), name, ports)

@@ -293,7 +293,7 @@ async def test_dial_without_a_file_descriptor_fails_like_any_other(
     def refuse(*args: object) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("keycluster.node.system.tls_contexts.open_memory_file", refuse)
+    monkeypatch.setattr("keycluster.node.system.descriptors.open_memory_file", refuse)
     with pytest.raises(DialError, match="Too many open files"):
         await dial_as_peer(network, parties, "127.0.0.1:1")
 
