@@ -5,6 +5,7 @@ architecture on which it was built. deploy/debian/ has its control file and main
 """
 
 import argparse
+import gzip
 import hashlib
 import os
 import platform
@@ -12,12 +13,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
+from email.utils import formatdate
 from importlib.metadata import distributions
 from pathlib import Path
 from string import Template
 from typing import Final
 
 from keycluster.cli.common.installation import PACKAGE_PROGRAM, TEMPLATES, template
+from keycluster.node.system.commit import run_git
 from keycluster.node.system.installation import PACKAGE_DIRECTORY
 
 ROOT: Final = Path(__file__).parents[1]
@@ -28,6 +32,8 @@ COMPLETIONS: Final = {
     "bash": "usr/share/bash-completion/completions/keycluster",
     "zsh": "usr/share/zsh/vendor-completions/_keycluster",
 }
+MAINTAINER: Final = "The Keycluster project"
+DOCS: Final = "usr/share/doc/keycluster"
 NEEDRESTART: Final = "/etc/needrestart/conf.d/keycluster.conf"
 STEP_S_MAX: Final = 1_800
 
@@ -52,10 +58,10 @@ def build(root: Path, *, wheels: Path, to: Path, revision: str) -> Path:
     for shell, name in COMPLETIONS.items():
         _write(root / name, _run(environment / "bin/python", "-I", "-B", "-m", "keycluster", "completion", shell))
     for name in TEMPLATES:
-        place = "lib/systemd/system" if name.endswith((".service", ".timer")) else "usr/share/doc/keycluster/examples"
+        place = "usr/lib/systemd/system" if name.endswith((".service", ".timer")) else f"{DOCS}/examples"
         _write(root / place / name, template(name, program=PACKAGE_PROGRAM))
     for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "docs").rglob("*.svg")):
-        _write(root / "usr/share/doc/keycluster" / page.relative_to(ROOT), page.read_text())
+        _write(root / DOCS / page.relative_to(ROOT), page.read_text())
     for name in ("alerts.yml", "dashboard.json"):  # Not below doc/, which minimal systems don't install.
         _write(root / "usr/share/keycluster" / name, (ROOT / "monitoring" / name).read_text())
     _write(root / NEEDRESTART.removeprefix("/"), (ROOT / "deploy/debian/needrestart.conf").read_text())
@@ -98,7 +104,9 @@ def _remove_scripts(libraries: Path) -> None:
 
 
 def _describe(root: Path, *, version: str, architecture: str) -> None:
-    """Adds the control file, the maintainer scripts, and the checksums for `dpkg --verify`."""
+    """Adds the changelog, the control file, the maintainer scripts, and the checksums for `dpkg --verify`."""
+    maintainer = _maintainer()
+    (root / DOCS / "changelog.Debian.gz").write_bytes(gzip.compress(_changelog(version, maintainer).encode(), mtime=0))
     files = sorted(path for path in root.rglob("*") if path.is_file() and not path.is_symlink())
     sums = (hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest() for path in files)
     lines = (f"{digest}  {path.relative_to(root)}\n" for digest, path in zip(sums, files, strict=True))
@@ -107,6 +115,7 @@ def _describe(root: Path, *, version: str, architecture: str) -> None:
         version=version,
         architecture=architecture,
         kibibytes=sum(path.stat().st_size // 1024 + 1 for path in files),
+        maintainer=maintainer,
         python=PYTHON,
         libc=platform.libc_ver()[1],
     )
@@ -115,6 +124,26 @@ def _describe(root: Path, *, version: str, architecture: str) -> None:
     for name in ("postinst", "prerm", "postrm"):
         _write(root / "DEBIAN" / name, (ROOT / "deploy/debian" / name).read_text())
         (root / "DEBIAN" / name).chmod(0o755)
+
+
+def _maintainer() -> str:
+    """Debian requires an address. The project has none, so this takes the builder's or that of the commit's author."""
+    address = os.environ.get("DEBEMAIL", "")
+    if not address and (ROOT / ".git").exists():
+        address = run_git(ROOT, "log", "-1", "--no-show-signature", "--format=%ae")
+    if not address:
+        print("warning: the package has no maintainer's address: set DEBEMAIL to yours", file=sys.stderr)
+        return MAINTAINER
+    return address if "<" in address else f"{MAINTAINER} <{address}>"
+
+
+def _changelog(version: str, maintainer: str) -> str:
+    date = formatdate(float(os.environ.get("SOURCE_DATE_EPOCH") or time.time())).replace("-0000", "+0000")
+    return (
+        f"keycluster ({version}) stable; urgency=medium\n\n"
+        f"  * See /{DOCS}/docs/operate/upgrade.md.\n\n"
+        f" -- {maintainer}  {date}\n"
+    )
 
 
 def _write(path: Path, text: str) -> None:

@@ -68,10 +68,10 @@ def build(directory: Path, *, helm: str, revision: str) -> Path:
     """Builds the release below the empty `directory`, and returns the subdirectory that has its files."""
     source, tools = directory / "source", directory / "venv/bin"
     python, dist = tools / "python", source / "dist"
-    commit, date = _run("git", "log", "-1", "--no-show-signature", "--format=%H %ct").split()
+    commit, date, author = _run("git", "log", "-1", "--no-show-signature", "--format=%H %ct <%ae>").split(maxsplit=2)
     environment = {name: value for name, value in os.environ.items() if name.upper() in INDEX_VARIABLES}
     environment |= {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8", "TZ": "UTC", "TMPDIR": str(directory)}
-    environment |= {"SOURCE_DATE_EPOCH": date, "PYTHONHASHSEED": "0"}
+    environment |= {"SOURCE_DATE_EPOCH": date, "PYTHONHASHSEED": "0", "DEBEMAIL": author.strip("<>")}
     environment["PIP_ONLY_BINARY"] = ":all:"  # A dependency that was built here wouldn't be the file that is pinned.
 
     def step(title: str, *command: str | Path) -> None:

@@ -1,4 +1,4 @@
-# Runs the client's tests on the other systems that pyproject.toml lists. Servers need Linux, so the nodes are fakes.
+# Runs the client's tests on the other systems that pyproject.toml lists, with fake nodes, and `dev` on macOS.
 name: Client
 
 on:
@@ -33,10 +33,10 @@ jobs:
         run: |
           git config --global core.symlinks true
           git config --global core.autocrlf false
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       # The lock file was resolved on Linux. With its hashes, pip would refuse a dependency that only this system has.
@@ -49,3 +49,17 @@ jobs:
       - name: Run the tests that need no server code
         id: tests
         run: python -m pytest --no-skips tests/client --ignore tests/client/hsm --ignore tests/client/test_access_reports.py
+
+  laptop:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make demo
+      - name: Run the README's quick start and the pytest fixtures
+        run: .venv/bin/python -m pytest --no-skips --tier slow tests/region/test_laptop.py

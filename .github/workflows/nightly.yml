@@ -36,15 +36,15 @@ jobs:
           apt-get install --yes build-essential ca-certificates curl default-jdk-headless git gnupg iproute2 jq maven \
             bzip2 debootstrap libfaketime openssl procps python3-dev python3-venv systemd
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # Some tests run earlier releases, which they take from the history.
           persist-credentials: false
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v6
         with:
           go-version: "1.26"
           cache-dependency-path: tests/region/sdks/*/go.sum
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v6
         with:
           node-version: 20
       - uses: mamba-org/setup-micromamba@v2
@@ -52,7 +52,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: make test-nightly
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         if: failure()
         with:
           name: simulation-failures

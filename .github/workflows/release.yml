@@ -22,7 +22,7 @@ jobs:
     outputs:
       version: ${{ steps.version.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - name: Compare the tag with the version
@@ -39,12 +39,17 @@ jobs:
     needs: version
     strategy:
       matrix:
+        system: [debian12, debian13, ubuntu24.04]
+        architecture: [amd64, arm64]
         include:
+          - {system: debian12, image: "debian:12"}
+          - {system: debian13, image: "debian:13"}
+          - {system: ubuntu24.04, image: "ubuntu:24.04"}
           - {architecture: amd64, runner: ubuntu-24.04}
           - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
-    container: debian:12 # The Debian package runs with the system's Python and C library.
+    container: ${{ matrix.image }} # The Debian package runs with the system's Python and C library.
     env:
       DEBIAN_FRONTEND: noninteractive
       LANG: C.UTF-8
@@ -54,16 +59,28 @@ jobs:
           apt-get update
           apt-get install --yes build-essential ca-certificates git python3-dev python3-venv
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: azure/setup-helm@v4
         with:
           version: v4.2.0
-      - run: make release
-      - uses: actions/upload-artifact@v4
+      - run: make release REVISION=1.${{ matrix.system }}
+      - name: Check that the package installs and starts
+        run: |
+          apt-get install --yes ./dist/release/*.deb
+          keycluster --version
+      # Another Python or zlib may pack the same sources differently.
+      - name: Leave the files that fit every system to Debian 12's build
+        id: trim
+        if: matrix.system != 'debian12'
+        run: |
+          cd dist/release
+          rm -- *-any.whl *.tar.gz *.tgz
+          sha256sum keycluster* > SHA256SUMS
+      - uses: actions/upload-artifact@v6
         with:
-          name: packages-${{ matrix.architecture }}
+          name: packages-${{ matrix.system }}-${{ matrix.architecture }}
           path: dist/release/
           if-no-files-found: error
 
@@ -80,7 +97,7 @@ jobs:
       IMAGE: keycluster:${{ needs.version.outputs.version }}
       ARCHIVE: keycluster-${{ needs.version.outputs.version }}-image-${{ matrix.architecture }}.tar.gz
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - name: Build the image
@@ -93,13 +110,13 @@ jobs:
           cd dist/image
           docker save "$IMAGE" | gzip --no-name > "$ARCHIVE"
           sha256sum "$ARCHIVE" > SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: image-${{ matrix.architecture }}
           path: dist/image/
           if-no-files-found: error
 
-  # Only this job may sign and write, so it runs no code from the checkout or its dependencies.
+  # Only the following jobs may sign and write, so they run no code from the checkout or its dependencies.
   draft:
     needs: [version, packages, image]
     runs-on: ubuntu-24.04
@@ -108,10 +125,8 @@ jobs:
       attestations: write
       contents: write # For the draft.
       id-token: write # For the signing certificate.
-    env:
-      PACKAGE: release/keycluster_${{ needs.version.outputs.version }}-1
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           path: builds
       - name: Merge the builds
@@ -133,19 +148,33 @@ jobs:
         uses: actions/attest@v4
         with:
           subject-path: release/*
-      - name: Attest the SBOM of the amd64 package
-        uses: actions/attest@v4
-        with:
-          subject-path: ${{ env.PACKAGE }}_amd64.deb
-          sbom-path: ${{ env.PACKAGE }}_amd64.cdx.json
-      - name: Attest the SBOM of the arm64 package
-        uses: actions/attest@v4
-        with:
-          subject-path: ${{ env.PACKAGE }}_arm64.deb
-          sbom-path: ${{ env.PACKAGE }}_arm64.cdx.json
       - name: Create the draft
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           gh release create "$GITHUB_REF_NAME" release/* --repo "$GITHUB_REPOSITORY" --draft --verify-tag \
             --title "Keycluster ${GITHUB_REF_NAME#v}" --notes "Built from commit $GITHUB_SHA."
+
+  sboms:
+    needs: [version, draft]
+    strategy:
+      matrix:
+        system: [debian12, debian13, ubuntu24.04]
+        architecture: [amd64, arm64]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      attestations: write
+      contents: read
+      id-token: write
+    env:
+      PACKAGE: keycluster_${{ needs.version.outputs.version }}-1.${{ matrix.system }}_${{ matrix.architecture }}
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          name: packages-${{ matrix.system }}-${{ matrix.architecture }}
+      - name: Attest the package's SBOM
+        uses: actions/attest@v4
+        with:
+          subject-path: ${{ env.PACKAGE }}.deb
+          sbom-path: ${{ env.PACKAGE }}.cdx.json

@@ -22,7 +22,7 @@ jobs:
     # The tests are written for Debian's packages. Some create namespaces and cgroups, as root.
     container:
       image: debian:12
-      options: --privileged --init --shm-size 2g
+      options: --privileged --init --shm-size 2g --volume /tmp # The machines' overlay file systems can't be on another.
     env:
       DEBIAN_FRONTEND: noninteractive
       LANG: C.UTF-8
@@ -34,7 +34,7 @@ jobs:
         run: |
           apt-get update
           apt-get install --yes build-essential bzip2 ca-certificates curl git iproute2 procps python3-dev python3-venv
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # Some tests run earlier releases, which they take from the history.
           persist-credentials: false
@@ -58,11 +58,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.x"
           check-latest: true
