@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from keycluster import KeyClient
+from tests.support.git import require_git
 from tests.support.region.dev_region import DevRegion, NodeEndpoint
 from tests.support.region.prometheus import program, prometheus
 from tests.support.shipped_monitoring import QUERIES, RULES_FILE
@@ -35,6 +36,7 @@ def values(node: NodeEndpoint) -> dict[tuple[str, ...], float]:
 
 
 def test_a_node_names_its_commit(region: DevRegion) -> None:
+    require_git(history=True)
     head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=Path(__file__).parent, text=True).strip()
     assert re.search(f'(?m)^keycluster_node_info.*commit="{head}(-dirty)?"', read(region.nodes()[0]))
     assert re.search(f" {head[:8]}(-dirty)?$", region.operate("status").stdout, re.MULTILINE)

@@ -117,7 +117,7 @@ def test_a_node_reads_its_environment_file(machine: SetupMachine, noun: str, con
 
 
 def test_clevis_gets_nothing_from_its_caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = f"#!{sys.executable}\nimport os\nprint(os.getsid(0) == os.getpid(), *os.environ)\n"
+    script = f"#!/usr/bin/env -S '{sys.executable}'\nimport os\nprint(os.getsid(0) == os.getpid(), *os.environ)\n"
     (tmp_path / "clevis").write_text(script)
     (tmp_path / "clevis").chmod(0o755)
     monkeypatch.setattr(seal_options, "SYSTEM_PATH", str(tmp_path), raising=False)

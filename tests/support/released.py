@@ -9,6 +9,8 @@ import sys
 import sysconfig
 from pathlib import Path
 
+from tests.support.git import require_git
+
 COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9", "0.3.0": "ee4b82c", "0.4.0": "7ef812f", "0.5.0": "e35751e"}
 ROOT = Path(__file__).parents[2]
 
@@ -42,6 +44,7 @@ def _site_packages(python: Path) -> Path:
 
 
 def unpack(commit: str, folder: Path) -> None:
+    require_git(history=True)
     folder.mkdir(parents=True, exist_ok=True)
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, capture_output=True).stdout
     subprocess.run(["tar", "-x"], cwd=folder, input=archive, check=True)

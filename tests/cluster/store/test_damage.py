@@ -202,7 +202,8 @@ def test_a_rewrite_erases_the_copies_that_secure_delete_leaves(disk, store):
     deleted = set(list(rows)[:1500])
     each(lambda tx, key: tx.put(9, key, b"DELETED" * (key in deleted) + rows[key]), rows)
     each(lambda tx, key: tx.delete(9, key), list(rows)[:1500])
-    assert remains() == ["state.db"]
+    # SQLite 3.55 leaves no copy in this case, but doesn't promise that.
+    assert remains() == ["state.db"] or (apsw.SQLITE_VERSION_NUMBER >= 3_055_000 and remains() == [])
     store.rewrite(1 << 40 | 7)
     assert remains() == []
     assert store.database.has_mark(1 << 40 | 7)

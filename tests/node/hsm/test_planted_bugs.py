@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.simulations.planted.copies import PACKAGE, apply_patch, package_copy
+from tests.support.git import needs_git
 
 ROOT = Path(__file__).parents[3]
 PATCHES = {path.stem: path.read_text() for path in sorted((ROOT / "simulations/planted/hsm").glob("*.patch"))}
@@ -22,6 +23,7 @@ def test_every_rule_has_a_planted_bug_and_is_cited():
     assert rules == set(re.findall(r"\bh(\d+)-", " ".join(PATCHES))) == set(re.findall(r"\bRule H(\d+)\b", source))
 
 
+@needs_git
 @pytest.mark.parametrize("name", PATCHES)
 def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
     path = message_from_string(PATCHES[name])["In"]
@@ -32,6 +34,7 @@ def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
 
 
 @pytest.mark.nightly
+@needs_git
 @pytest.mark.parametrize("name", PATCHES)
 def test_the_model_finds_the_bug(name):
     head = message_from_string(PATCHES[name])

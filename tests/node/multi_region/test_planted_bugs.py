@@ -11,6 +11,7 @@ import pytest
 
 from keycluster.simulations.planted.copies import PACKAGE, apply_patch, package_copy
 from tests.support.cluster.history_kinds import KINDS
+from tests.support.git import needs_git
 
 ROOT = Path(__file__).parents[3]
 PATCHES = {path.stem: path.read_text() for path in sorted((ROOT / "simulations/planted/multi_region").glob("*.patch"))}
@@ -24,6 +25,7 @@ def test_every_rule_has_a_planted_bug_and_is_cited():
     assert rules == set(re.findall(r"\bm(\d+)-", " ".join(PATCHES))) == set(re.findall(r"\bM(\d+)\b", source))
 
 
+@needs_git
 @pytest.mark.parametrize("name", PATCHES)
 def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
     path = message_from_string(PATCHES[name])["In"].split()[0]
@@ -35,6 +37,7 @@ def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
 
 @pytest.mark.nightly
 @pytest.mark.timeout(400)
+@needs_git
 @pytest.mark.parametrize("name", PATCHES)
 def test_a_history_finds_the_bug(name):
     head = message_from_string(PATCHES[name])

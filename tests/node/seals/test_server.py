@@ -243,13 +243,20 @@ async def test_a_seal_fails_without_its_credential_or_pipe(tmp_path, monkeypatch
         assert node.states() == ["failed"]
 
 
+@pytest.fixture
+def on_disk():
+    """Replaces `tmp_path`, which is in memory on Debian 13."""
+    with TemporaryDirectory(dir="/var/tmp") as name:
+        yield Path(name)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("old", [A, command_seal("a", "cat a.key")], ids=["simple", "slots"])
 @pytest.mark.parametrize("is_source_updated", [False, True])
-async def test_a_configuration_in_memory_keeps_the_old_seal_until_the_next_start(tmp_path, old, is_source_updated):
+async def test_a_configuration_in_memory_keeps_the_old_seal_until_the_next_start(on_disk, old, is_source_updated):
     with TemporaryDirectory(dir="/dev/shm") as name:
         runtime = Path(name)
-        (runtime / "data").symlink_to(tmp_path)
+        (runtime / "data").symlink_to(on_disk)
         (runtime / "a.key").write_text(SECRET[:32])
         async with running(runtime, old) as node:
             (runtime / "a.key").rename(runtime / "away")
@@ -271,11 +278,11 @@ async def test_a_configuration_in_memory_keeps_the_old_seal_until_the_next_start
         assert not unenrolled(config, DISK)
 
 
-async def test_a_key_file_in_memory_is_untested(tmp_path):
+async def test_a_key_file_in_memory_is_untested(on_disk):
     with TemporaryDirectory(dir="/dev/shm") as name:
         (key := Path(name) / "b.key").write_bytes(os.urandom(32))
         key.chmod(0o600)
-        async with running(tmp_path, A) as node:
+        async with running(on_disk, A) as node:
             assert await node.change(B.replace("b.key", str(key)))
             assert node.states() == ["untested"]
             assert f"{key} is in memory, so stop the node before" in node.monitor.warning()

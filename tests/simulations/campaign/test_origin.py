@@ -1,6 +1,5 @@
 """A run records the code that produced it: a commit if there is one, otherwise a version."""
 
-import shutil
 import subprocess
 import sys
 from importlib import metadata
@@ -11,9 +10,9 @@ import pytest
 import keycluster
 from keycluster.simulations.campaign import origin as module
 from keycluster.simulations.campaign.origin import Origin, commit, origin
+from tests.support.git import needs_git
 
 VERSION = f"version {metadata.version('keycluster')}"
-needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 
 
 @pytest.fixture

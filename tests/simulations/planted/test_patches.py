@@ -10,6 +10,7 @@ import pytest
 
 from keycluster.simulations.planted.bugs import PatchMalformed, PlantedBug, all_bugs, read_bug
 from keycluster.simulations.planted.copies import PACKAGE, PatchFails, apply_patch, package_copy
+from tests.support.git import needs_git
 
 BUGS = all_bugs()
 
@@ -49,6 +50,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 @pytest.mark.slow
+@needs_git
 def test_patch_changes_what_its_head_says(bug: PlantedBug, original: Path, tmp_path: Path) -> None:
     """It applies to the current code, and changes only the definitions that its header lists."""
     paths = sorted({place.path for place in bug.places})
@@ -93,6 +95,7 @@ def test_seeds_refuse_to_run_on_another_package(original: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@needs_git
 def test_patch_that_does_not_apply_says_so(original: Path) -> None:
     """The error has git's reason and the patch's name."""
     bug = BUGS[0]

@@ -4,6 +4,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from tests.support.git import require_git
+
 ROOT = Path(__file__).resolve().parents[3]
 SOURCES = ("Makefile", "setup.py", "pyproject.toml", "runtime.lock", "README.md")
 SOURCES += ("keycluster", "client", "cluster", "node", "simulations")
@@ -20,5 +22,6 @@ def copy_sources(to: Path, *more: str) -> None:
 
 def commit_all(checkout: Path) -> str:
     """Commits all files of a directory, in a new repository if it has none, and returns the commit."""
+    require_git()
     commit = "git init -q && git add . && git -c user.name=test -c user.email=test@example.net commit -qm sources"
     return subprocess.check_output(["sh", "-c", f"{commit} && git rev-parse HEAD"], cwd=checkout, text=True).strip()

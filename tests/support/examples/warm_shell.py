@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).resolve().parents[3]
 SAID_BYTES_MAX = 1 << 20
 CALLER = """\
-#!{python} -IS
+#!/usr/bin/env -S '{python}' -IS
 import json, os, re, socket, sys
 files = [0, 1, 2, *sorted(int(n) for word in sys.argv for n in re.findall(r"^/dev/fd/([0-9]+)$", word))]
 with socket.socket(socket.AF_UNIX) as server:
