@@ -52,7 +52,7 @@ class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
     part_bytes: int = PART_BYTES_DEFAULT
     """The most bytes in one call to the module: a multiple of 16, up to 16384. More is faster, but small devices refuse
     it."""
-    retired_keys: list[str] = msgspec.field(default_factory=list)
+    retired_keys: tuple[str, ...] = ()
     """Labels of replaced device keys that you no longer need. Once they don't encrypt, the member stops testing and
     reporting them."""
 
@@ -80,7 +80,7 @@ def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig
         table.timeout_seconds,
         table.allow_extractable,
         table.part_bytes,
-        tuple(table.retired_keys),
+        table.retired_keys,
     )
 
 
