@@ -1,4 +1,4 @@
-"""Each rule of HSM clusters has a patch in simulations/planted/hsm/ that breaks it, and the model test finds that."""
+"""Each rule of HSM clusters has a patch in simulations/planted/hsm/ that breaks it, and a test finds that."""
 
 import re
 import shutil
@@ -36,13 +36,13 @@ def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
 @pytest.mark.nightly
 @needs_git
 @pytest.mark.parametrize("name", PATCHES)
-def test_the_model_finds_the_bug(name):
+def test_the_bug_is_found(name):
     head = message_from_string(PATCHES[name])
-    test = f"tests/node/hsm/test_cluster_model.py::test_scenario[{head['Scenario']}]"
+    test = "tests/node/hsm/" + (head["Test"] or f"test_cluster_model.py::test_scenario[{head['Scenario']}]")
     with package_copy() as folder:
         apply_patch(name, PATCHES[name], folder)
         (folder / "tests").symlink_to(ROOT / "tests")
         shutil.copy(ROOT / "pyproject.toml", folder)
-        command = [sys.executable, "-m", "pytest", "--tb=line", test]
+        command = [sys.executable, "-m", "pytest", "--tb=short", test]
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100, check=False)
     assert f"AssertionError: {head['Check']}" in done.stdout, done.stdout + done.stderr

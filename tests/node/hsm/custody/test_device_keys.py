@@ -111,6 +111,7 @@ async def test_round_trips_and_altered_ciphertexts(tmp_path, device, monkeypatch
         plaintexts = [bytes([size % 17]) * size for size in (*range(40), *range(4_080, 4_097), 8_180, 8_192)]
         async with cluster.link(0) as one, cluster.link(1) as other:
             sealed = await one.ask_all([Encrypt(OLD, each, b"") for each in plaintexts])
+            assert {each.content[:12] for each in sealed} == {key.id}, "a ciphertext lacks the device key"
             opened = await other.ask_all([Decrypt(OLD, each.content, b"") for each in sealed])
         assert [each.content for each in opened] == plaintexts
         assert len({each.content[12:28] for each in sealed}) == len(sealed)
@@ -133,7 +134,7 @@ async def test_round_trips_and_altered_ciphertexts(tmp_path, device, monkeypatch
             return [each if call.encrypts else each[::-1] for call, each in zip(calls, await cbc(calls), strict=True)]
 
         monkeypatch.setattr(cluster.running[1].device, "cbc", garbling)
-        assert await decrypt(cluster, whole) == [HsmCode.TOKEN_FAILED]
+        assert await decrypt(cluster, whole) == [HsmCode.TOKEN_FAILED], "a device's fault counts as the data's"
 
         monkeypatch.setattr(cluster.running[1].device, "cbc", lambda _calls, **_named: trio.Event().wait())
         async with cluster.link(1) as link:
