@@ -33,6 +33,8 @@ from keycluster.cluster.wire.trail import CallerEvents, LookupAttribute, LookupE
 
 DAYS: Final = 30
 SECONDS_DEFAULT: Final = 20.0
+COMMAND_SECONDS: Final = 300.0
+"""A command can wait longer than a page of the console."""
 CALLS_PER_REQUEST: Final = 50
 """An encryption context has up to 10 KiB in a record, so a request stays below the size of a frame."""
 _IN_CONTEXT: Final = ("Encrypt", "Decrypt", "ReEncrypt", "GenerateDataKey")

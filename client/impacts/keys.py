@@ -8,7 +8,7 @@ from keycluster.client.command_lines import command
 from keycluster.client.impacts import PERMANENT, Impact, restoring, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
-from keycluster.client.recent_calls import RecentCalls, calls_after_alias_move
+from keycluster.client.recent_calls import SECONDS_DEFAULT, RecentCalls, calls_after_alias_move
 from keycluster.cluster.wire.access import DENIED
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
 
@@ -109,7 +109,9 @@ async def untag(client: KeyClient, key: str, names: Sequence[str]) -> Impact:
     )
 
 
-async def change_alias(client: KeyClient, alias: str, *, to: str | None, checks_callers: bool = True) -> Impact:
+async def change_alias(
+    client: KeyClient, alias: str, *, to: str | None, checks_callers: bool = True, seconds: float = SECONDS_DEFAULT
+) -> Impact:
     """Describes moving an alias to another key or, if `to` is None, deleting it. Checking the callers takes seconds."""
     metadata = await _described(client, alias)
     key, verb = metadata and metadata.key_id, "create" if to is None else "update"
@@ -124,7 +126,9 @@ async def change_alias(client: KeyClient, alias: str, *, to: str | None, checks_
         if checks_callers:
             calls = RecentCalls(unavailable="that needs kms:DescribeKey on both keys")
             if metadata and metadata.arn and new and new.arn:
-                calls = await calls_after_alias_move(client, alias, old_arn=metadata.arn, new_arn=new.arn)
+                calls = await calls_after_alias_move(
+                    client, alias, old_arn=metadata.arn, new_arn=new.arn, seconds=seconds
+                )
             if calls.unavailable is None:
                 checked = f"Recent uses of the old key ({calls.checked:,}) were checked, without session policies."
                 effect = " ".join((effect, checked, *calls.omissions, calls.completeness))

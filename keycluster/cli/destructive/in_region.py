@@ -25,6 +25,7 @@ from keycluster.client.command_lines import command
 from keycluster.client.impacts import PERMANENT, Impact, identities, keys, reversible
 from keycluster.client.key_client import KeyClient
 from keycluster.client.last_use import if_allowed
+from keycluster.client.recent_calls import COMMAND_SECONDS
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
 from keycluster.console.policy_risks import condition_warnings, identity_policy_risks, trust_policy_risks
@@ -80,7 +81,9 @@ async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
 
 async def _move_alias(client: KeyClient, options: _Options) -> Impact:
     key = await key_id_of(client, options.key)
-    return await keys.change_alias(client, options.alias, to=key, checks_callers=options.dry_run)
+    return await keys.change_alias(
+        client, options.alias, to=key, checks_callers=options.dry_run, seconds=COMMAND_SECONDS
+    )
 
 
 async def _delete_holder(kind: str, client: KeyClient, options: _Options) -> Impact:

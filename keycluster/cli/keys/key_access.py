@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.errors import KmsError
 
 WIDTH: Final = 100
-RECENT_CALLS_S: Final = 300.0
-"""A command can search for longer than a page of the console."""
 _INDENT: Final = " " * 15
 _WORDS: Final = {"allowed": "yes", "conditional": "conditional", "denied": "no"}
 _NOTES: Final = {
@@ -78,13 +76,13 @@ def show_access(options: argparse.Namespace, output: Output) -> None:
 
 def show_preview(options: argparse.Namespace, output: Output, text: str) -> None:
     from keycluster.client.access_reports import direction, policy_preview, policy_risks
-    from keycluster.client.recent_calls import recent_calls
+    from keycluster.client.recent_calls import COMMAND_SECONDS, recent_calls
 
     async def act(client: "KeyClient", key: str) -> "tuple[PolicyPreview, RecentCalls]":
         preview = await policy_preview(client, key, text, progress=_progress("changes"))
         if preview.error is not None:
             raise CommandFailed(_problem(options, preview.error), code="MalformedPolicyDocumentException")
-        return preview, await recent_calls(client, preview.key_arn, text, seconds=RECENT_CALLS_S)
+        return preview, await recent_calls(client, preview.key_arn, text, seconds=COMMAND_SECONDS)
 
     (preview, calls), name = with_key(options, act)
     risks = policy_risks(preview)
