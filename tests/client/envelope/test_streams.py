@@ -281,11 +281,11 @@ def test_text_form_comes_back(run: Run, keys: LocalKeys, suite: Suite) -> None:
 
 
 def test_text_that_is_not_exactly_one_message_is_refused(run: Run, keys: LocalKeys) -> None:
-    """Truncated, extended, altered or non-canonical text raises EnvelopeError. Each message has one encoding."""
+    """Truncated, extended, altered or non-canonical text raises EnvelopeError. Only white space is ignored."""
 
     async def body() -> None:
         text = await streams.encrypt_text(keys, b"secret", key_id=keys.arn)
-        bad = ["", "AA", "ä", text[:-4], text + "\0", text + "AAAA", text[:100] + "\n" + text[100:], "B" + text[1:]]
+        bad = ["", "AA", "ä", text[:-4], text + "\0", text + "AAAA", text[:100] + "*" + text[100:], "B" + text[1:]]
         for wrong in bad:
             with pytest.raises(EnvelopeError):
                 await streams.decrypt_text(keys, wrong)
