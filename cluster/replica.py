@@ -371,7 +371,8 @@ class Replica:
 
         Commands are timestamped with a fresh value, not with this one.
         """
-        if not 0 <= now - self._time_looked_at < TIME_KEPT_NS:
+        # None isn't cached: an actor that asks at start-up would make the node refuse requests after it knows the time.
+        if self._time is None or not 0 <= now - self._time_looked_at < TIME_KEPT_NS:
             self._time = self._clock.time(self._core.membership, now)
             self._time_looked_at = now
         return self._time
