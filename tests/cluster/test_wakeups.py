@@ -34,6 +34,7 @@ INPUTS = (
     "snapshot_chunk_stored",
     "snapshot_installed",
     "snapshot_refused",
+    "cluster_time",  # A replica remembers the latest time that it has shown, and sends no earlier one.
 )
 ticks: Counter[str] = Counter()
 
