@@ -1,6 +1,7 @@
 """Collects the pages of `LookupEvents`, together with everything that they say the search left out."""
 
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ EXTENDED_FILTERS_VERSION: Final = 2
 CUSTODY_VERSION: Final = 3
 ORIGINS_VERSION: Final = 3
 """The first values of `search_version` with each ability."""
+_ALL_SESSIONS: Final = re.compile(r"(arn:[^/]+:|)assumed-(role/[^/]+)/\*", re.IGNORECASE)
 
 
 @dataclass(slots=True)
@@ -108,6 +110,8 @@ async def search_trail(
     `client_at` gets the node of the previous page, or "". `on_page` may remove the events that it has dealt with.
     Raises UnsupportedOperationException if a node of an older release has ignored a part of the request.
     """
+    if role := _ALL_SESSIONS.fullmatch(request.principal or ""):  # `by_role` shows this form, but 0.5.0 rejects it.
+        request = replace(request, principal=role[1] + role[2])
     result = SearchResult(end_time=request.end_time)
     deadline, token = anyio.current_time() + seconds, request.next_token
     while True:

@@ -42,3 +42,20 @@ def test_an_ignored_field_is_an_error(fields):
 )
 def test_a_filter_that_was_matched_literally_is_an_omission(fields, count):
     assert len(search(**fields).omissions) == count
+
+
+@pytest.mark.parametrize(
+    ("principal", "sent"),
+    [
+        ("assumed-role/api/*", "role/api"),
+        ("arn:aws:sts::111122223333:assumed-role/api/*", "arn:aws:sts::111122223333:role/api"),
+        ("assumed-role/api/pod", "assumed-role/api/pod"),
+        ("web-identity/repo:assumed-role/api/*", "web-identity/repo:assumed-role/api/*"),
+    ],
+)
+async def test_all_sessions_of_a_role_are_asked_for_in_a_form_that_every_release_knows(principal, sent):
+    async def lookup_events(**fields):
+        return LookupEventsResponse(events=(), notes=(fields["principal"],), search_version=3)
+
+    client = SimpleNamespace(lookup_events=lookup_events)
+    assert (await search_trail(lambda _node: client, LookupEventsRequest(principal=principal))).last.notes == (sent,)
