@@ -572,8 +572,11 @@ class ObjectStore(Protocol):
         """
         ...
 
-    async def folders(self, prefix: str) -> Sequence[str]:
-        """Lists the subdirectories of `prefix`, each as a full prefix. These and `prefix` end with `/`."""
+    async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
+        """Lists the subdirectories of `prefix`, each as a full prefix. These and `prefix` end with `/`.
+
+        `with_objects` adds the names of the objects directly below `prefix`.
+        """
         ...
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:

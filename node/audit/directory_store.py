@@ -49,9 +49,10 @@ class DirectoryStore:
         described = encode_metadata(metadata) if metadata else None
         await self._run(partial(self._create, self._root / name, content, described))
 
-    async def folders(self, prefix: str) -> Sequence[str]:
+    async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
         names = await self._run(partial(self._list, prefix))
-        return [f"{prefix}{name}/" for name in names if "." not in name]
+        objects = [prefix + name for name in names if with_objects and "." in name]
+        return [f"{prefix}{name}/" for name in names if "." not in name] + objects
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
         return await self._run(lambda: list(islice(self._walk(prefix, after), count)))

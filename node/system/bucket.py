@@ -91,9 +91,11 @@ class S3Bucket:
 
     # Reading.
 
-    async def folders(self, prefix: str) -> Sequence[str]:
+    async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
         found = await self._request(obstore.list_with_delimiter, prefix)
-        return sorted({f"{folder}/" for folder in found["common_prefixes"] if folder.startswith(prefix)})
+        folders = {f"{folder}/" for folder in found["common_prefixes"] if folder.startswith(prefix)}
+        objects = {one["path"] for one in found["objects"] if with_objects and one["path"].startswith(prefix)}
+        return sorted(folders | objects)
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
         def first(store: Any) -> list[str]:

@@ -55,9 +55,9 @@ class FirstVersions(S3Bucket):
         headers, _ = await self._client.run(partial(self._client.get, "HEAD", name, {}))
         return headers.get("x-amz-version-id", "null") != "null"
 
-    async def folders(self, prefix: str) -> Sequence[str]:
+    async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
         below = (name.removeprefix(prefix) for name in self._names if name.startswith(prefix))
-        return sorted({f"{prefix}{name.partition('/')[0]}/" for name in below if "/" in name})
+        return sorted({prefix + "".join(name.partition("/")[:2]) for name in below if with_objects or "/" in name})
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
         start = bisect_right(self._names, max(prefix, after))

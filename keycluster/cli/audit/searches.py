@@ -18,9 +18,8 @@ from keycluster.client.trail_search import SearchResult, search_trail
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.trail import CallerEvents, LookupEventsRequest, LookupEventsResponse, TrailEvent
 from keycluster.node.audit.gaps import omissions_for
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.link_index import LinkIndex
-from keycluster.node.audit_tools.lookup.trail_days import TrailDays, trails_in
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group, add_to_role
 from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.excerpts import ExcerptFinder
@@ -32,6 +31,7 @@ from keycluster.node.audit_tools.reading.recorded_gaps import recorded_gaps
 from keycluster.node.audit_tools.reading.requests import asks_for_custody, describe, query_of
 from keycluster.node.audit_tools.reading.summaries import SummaryReader, by_folder
 from keycluster.node.audit_tools.reading.totals import Totals, summaries_suffice
+from keycluster.node.audit_tools.reading.trail_days import TrailDays, trails_in
 from keycluster.node.audit_tools.reading.untraced import UntracedCalls
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def _search_trails(
     extended = _extended(trails, query_of(request), reading, uses_summaries=uses_summaries)
     query = extended.query
     days, counted, untraced = TrailDays(trails, query.period), CountedCalls(query), UntracedCalls(query)
-    newest = days.newest_file()
+    newest = days.first_file(newest_first=True)
 
     def matches(file: TrailFile, content: bytes) -> list[MatchedRecord]:
         counted.add_file(file, content)
@@ -86,7 +86,7 @@ def _search_trails(
         return matching_records(query, file, content)
 
     finder = ExcerptFinder(lambda: (query, *counted.queries, *untraced.queries), uses_summaries=uses_summaries)
-    with file_progress("days", len(days), prints=print_record is not None and not request.group_by_caller) as show:
+    with file_progress("days", len(days.days), prints=print_record is not None and not request.group_by_caller) as show:
         files = _showing_days(days.files(newest_first=newest_first), show)
         found = in_time_order(finder.read_parts(files, matches, reading), newest_first=newest_first)
         first = [] if request.group_by_caller else list(islice(found, 1))
@@ -108,7 +108,7 @@ def _search_trails(
         extended.is_caller_known |= has_matched
         extended.check_reach(accounts={one.account for one in days.trails}, regions={one.region for one in days.trails})
     own = TrailDays([one for one in trails if one.account == REGION_ACCOUNT], Period(query.period.begin, ALWAYS.end))
-    with file_progress("days of the region's own trail", len(own), prints=False) as show:
+    with file_progress("days of the region's own trail", len(own.days), prints=False) as show:
         files = _showing_days(own.files(newest_first=False), show)
         gaps = omissions_for(request, recorded_gaps(files, reading, uses_summaries=uses_summaries))
     start = None if request.start_time is None else _later_start(trails, query.period.begin)
@@ -159,7 +159,7 @@ def _extended(
 
 def _from_summaries(files: Iterable[TrailFile], query: Query, totals: Totals, reporter: Reporter) -> list[CallerEvents]:
     reader = SummaryReader(totals.sections, reporter, period=query.period)
-    for _, day in groupby(files, lambda file: file.newest.date()):
+    for day in reader.look_ahead(list(day) for _, day in groupby(files, lambda file: file.newest.date())):
         left: list[TrailFile] = []
         for folder in by_folder(day):
             covered = set[str]()

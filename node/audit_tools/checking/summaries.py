@@ -8,7 +8,6 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
 from hashlib import sha256
 from typing import Final
 
@@ -34,7 +33,6 @@ from keycluster.node.audit_tools.reading.summaries import (
 from keycluster.node.audit_tools.summarising import Silent, merged
 
 CONTRADICTS: Final = "contradicts the records that it summarises: use --no-summaries until it is deleted"
-COVERS_MISSING: Final = "summarises a file that is missing"
 
 
 class SummaryCheck:
@@ -65,21 +63,16 @@ class SummaryCheck:
         self._findings.append(Finding(name, CONTRADICTS))
         return False
 
-    def finish(self, whole_from: datetime) -> list[Finding]:
+    def finish(self) -> list[Finding]:
         """Checks the summaries of every day of which a log file was read, and returns all findings. Raises OSError.
 
-        Files before `whole_from` may have expired.
+        No reader uses a summary that names a missing file, as one does after the first files of its day have expired.
         """
         for read in by_folder(self._confirmed):
             source, folder = read[0].source, folder_of(read[0].name)
-            is_whole = read[0].newest.replace(hour=0, minute=0, second=0, microsecond=0) >= whole_from
             for name, stored in _day_summaries(source, folder):
                 if stored.names.issubset(source.names([Span(folder)])):
                     self._check_day(source, name, stored)
-                elif is_whole:
-                    # A search for an alias doesn't list old days (`lookup/link_index.py`), so it would use a forgery
-                    # that escapes the comparison by naming a made-up file.
-                    self._findings.append(Finding(name, COVERS_MISSING, is_damage=False))
         return self._findings
 
     def _check_day(self, source: Source, name: str, stored: StoredSummary) -> None:

@@ -254,7 +254,7 @@ class _Check:
             pieces = list(extended(pieces, self._pieces_before_period(chain)))
         self.report.findings += breaks_in(pieces, is_whole=whole_from == EARLIEST)
         if summaries is not None:
-            self.report.findings += summaries.finish(whole_from)
+            self.report.findings += summaries.finish()
 
     def _pieces_before_period(self, chain: _Chain) -> Iterator[ChainSegment]:
         """Reads the files dated just before the checked period, and at least the last `EARLIER_FILES`.

@@ -3,33 +3,33 @@
 import math
 from array import array
 from collections.abc import Iterator
-from contextlib import suppress
-from datetime import date, timedelta
+from datetime import date
+from itertools import takewhile
 from typing import Final
 
-from keycluster.node.audit.summaries.layout import DAY_SUMMARY, base_name, folder_of
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles, day_of_folder
 from keycluster.node.audit_tools.lookup.paging import FILE_WORK, LISTING_WORK
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, UnreadableFiles
-from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, batched
+from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, TrailFile, batched
 from keycluster.node.audit_tools.reading.links import Links
 from keycluster.node.audit_tools.reading.query import matching_records
+from keycluster.node.audit_tools.reading.requests import moment_of
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
-from keycluster.node.audit_tools.reading.summaries import UNUSABLE, StoredSummary, Summary, SummaryReader, day_summaries
+from keycluster.node.audit_tools.reading.summaries import DAYS_AHEAD, Summary, SummaryReader
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
+from keycluster.node.audit_tools.reading.trail_days import TrailDays
 
-LISTED_DAYS: Final = 14
-"""The newest days with files, which are always listed. An older day is taken from its summary without looking for late
-files, because listing a year's files takes longer than all the rest of a search."""
+LISTING_KEPT_S: Final = 600
+"""Listing years of files takes longer than all the rest of a search. No node adds a record to a day that all nodes have
+delivered, so such a day is listed again only after this time, for files that an operator has copied into it."""
 ACCOUNT_BYTES_MAX: Final = 64 << 20
 """Enough for about 200,000 sessions. All accounts together get twice as much."""
 _INDEX_BYTES: Final = 2_000
 _FILE_BYTES: Final = 10
-_FIRST_DAY: Final = date(1970, 1, 1)
 
 
 class LinkIndex:
-    """One account's links. A *pass* visits all of its days, newest first, and reads what is new."""
+    """One account's links. A *pass* lists its days, newest first, and reads the files that are new."""
 
     def __init__(self, links: Links, *, uses_summaries: bool, skips_failures: bool = False) -> None:
         """With `skips_failures`, a file that the store fails to return counts as unreadable."""
@@ -41,83 +41,67 @@ class LinkIndex:
         self._skipped_error = OSError if skips_failures else FileTooLarge
         self._sections = SummaryFilter(links.query).sections
         self._read: dict[date, array[int]] = {}
-        """The hashes of the names of each day's files that have been read, or of its summary if it isn't listed."""
+        """The hashes of the names of each day's files that have been read."""
+        self._listed_at: dict[date, float] = {}
+        """The start of the pass that read a day, if all nodes had delivered that day by then."""
         self._complete_at = -math.inf
         """The start of the last finished pass."""
-        self._pass: tuple[float, date, int] | None = None
-        """The start of the unfinished pass, its next day, and the number of days that it has visited."""
+        self._pass: Iterator[int] = iter(())
+        """The unfinished pass. It outlives a page, so that the listings in flight aren't lost."""
 
     @property
     def size(self) -> int:
         return _INDEX_BYTES + self.links.size + _FILE_BYTES * sum(map(len, self._read.values()))
 
-    def refresh(self, files: AccountFiles, *, asked_at: float, now: float) -> Iterator[int]:
+    def refresh(self, files: AccountFiles, *, asked_at: float, now: float, delivered_until: float = 0) -> Iterator[int]:
         """Reads the files that had been delivered at `asked_at`. Raises OSError.
 
-        Yields the work of each step, in bytes. It may be abandoned and called again.
+        Yields the work of each step, in bytes. It may be abandoned and called again. All nodes have delivered their
+        records from before `delivered_until`.
         """
-        while not min(asked_at, now) <= self._complete_at <= now:  # The region's time may have been corrected.
-            if self._pass is None:  # A damaged file may have been restored.
-                self._retried, self.unreadable = set(self.unreadable.reasons), UnreadableFiles()
-            begun, last, visited = self._pass = self._pass or (now, date.max, 0)
-            for folder, summary in self._days(files, last):
-                if (day := day_of_folder(folder)) is None:
-                    continue
-                if day < self.links.since:
-                    break
-                self._pass, read = (begun, day, visited), self._read.setdefault(day, array("q"))
-                work = self._read_unlisted(files, summary, read) if summary and visited >= LISTED_DAYS else None
-                if work is None:
-                    yield from self._read_new(files, files.names_in(folder), read)
-                visited += 1
-                self._pass = begun, day - timedelta(days=1), visited
-                yield LISTING_WORK + (work or 0)
-            self._complete_at, self._pass = begun, None
+        while not self._is_complete(asked_at, now):
+            if (work := next(self._pass, None)) is not None:
+                yield work
+            elif not self._is_complete(asked_at, now):
+                self._pass = self._new_pass(files, now, moment_of(int(delivered_until)).date())
 
-    def _days(self, files: AccountFiles, last: date) -> Iterator[tuple[str, str]]:
-        """Yields each day's directory, with the name of its fullest summary or ""."""
-        month, summaries = "", dict[str, list[str]]()
-        for folder in files.day_folders(_FIRST_DAY, last):
-            if self._uses_summaries and month != folder_of(folder[:-1]):
-                month = folder_of(folder[:-1])
-                with suppress(*UNUSABLE):
-                    summaries = day_summaries(files.source, month)
-                unread = (one for one in summaries if one <= folder and day_of_folder(one) not in self._read)
-                files.source.expect([summaries[one][0] for one in sorted(unread, reverse=True)])
-            yield folder, summaries.get(folder, [""])[0]
+    def _is_complete(self, asked_at: float, now: float) -> bool:
+        return min(asked_at, now) <= self._complete_at <= now  # The region's time may have been corrected.
 
-    def _read_unlisted(self, files: AccountFiles, name: str, read: "array[int]") -> int | None:
-        """Returns the work, or None unless the summary covers all files that its day had when it was merged."""
-        if hash(name) in read:
-            return 0
-        try:
-            stored, named = StoredSummary(files.source, name), DAY_SUMMARY.fullmatch(base_name(name))
-            if named is None or len(stored.names) < int(named[1]):
-                return None
-            is_new = not set(read).issuperset(map(hash, stored.names))
-            if is_new and not self._add_summary(stored.load(self._sections)):
-                return None
-        except UNUSABLE:
-            return None
-        read[:] = array("q", [hash(name)])
-        return FILE_WORK * len(stored.names)
-
-    def _read_new(self, files: AccountFiles, names: list[str], read: "array[int]") -> Iterator[int]:
-        known = set(read)
+    def _new_pass(self, files: AccountFiles, now: float, first_undelivered: date) -> Iterator[int]:
+        self._retried, self.unreadable = set(self.unreadable.reasons), UnreadableFiles()  # One may have been restored.
+        trail = TrailDays([files])
+        due = [day for day in trail.days if not 0 <= now - self._listed_at.get(day, -math.inf) < LISTING_KEPT_S]
+        listed = takewhile(lambda pair: pair[0] >= self.links.since, trail.by_day(sorted(due, reverse=True)))
         reader = SummaryReader(self._sections, UnreadableFiles(), uses_stored=self._uses_summaries)
 
+        for some in batched(listed, DAYS_AHEAD):
+            unread = {day: self._unread(files.account, day, of_day) for day, of_day in some}
+            for day, new in zip(unread, reader.look_ahead(unread.values()), strict=True):
+                failures = len(self.unreadable.reasons)
+                yield from self._read_new(reader, new, self._read[day])
+                # A node that doesn't know the time delivers to 1970, so no day before `DATED` is ever finished.
+                if DATED.date() <= day < first_undelivered and len(self.unreadable.reasons) == failures:
+                    self._listed_at[day] = now
+                yield LISTING_WORK
+        self._complete_at = now
+
+    def _unread(self, account: str, day: date, files: list[TrailFile]) -> list[TrailFile]:
+        """Returns the account's files that no pass has read, newest first."""
+        known = set(self._read.setdefault(day, array("q")))
+        return [file for file in reversed(files) if hash(file.name) not in known and file.account == account]
+
+    def _read_new(self, reader: SummaryReader, new: list[TrailFile], read: "array[int]") -> Iterator[int]:
         def without_summary(some: list[TrailFile], summaries: Iterator[Summary]) -> list[TrailFile]:
             covered = {name for summary in summaries if self._add_summary(summary) for name in summary.names}
             read.extend(map(hash, covered))
             return [file for file in some if file.name not in covered]
 
-        new = files.files_of(name for name in names if hash(name) not in known)
-        new = [file for file in new if file not in self.unreadable.reasons]
         uncovered = without_summary(new, reader.of_day(new))
         work = FILE_WORK * (len(new) - len(uncovered))
         for batch in batched(uncovered, FILES_PER_BATCH):
             left = without_summary(batch, reader.of_files(batch))
-            files.source.expect([file.name for file in left])
+            batch[0].source.expect([file.name for file in left])
             for file in left:
                 size = self._add(file)
                 if file not in self.unreadable.reasons:

@@ -24,11 +24,11 @@ from keycluster.cluster.wire.trail import LookupEventsResponse
 from keycluster.node.audit.gaps import omissions_for
 from keycluster.node.audit.lookup_messages import Search, SearchPage
 from keycluster.node.audit_tools.lookup import paging
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles, before_day_of
 from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile, split_by_second
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.paging import Cursor, Effort, Position, TotalsCursor
 from keycluster.node.audit_tools.lookup.total_pages import TotalsPage
+from keycluster.node.audit_tools.reading.account_files import AccountFiles, before_day_of
 from keycluster.node.audit_tools.reading.callers import CallerGroup, CallerPage, add_to_group, add_to_role
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
 from keycluster.node.audit_tools.reading.counted import CountedCalls
@@ -193,7 +193,9 @@ def _extend(
         files.account, with_sessions=follows_sessions(query), uses_summaries=not search.request.no_summaries
     )
     is_unfinished = cursor.link_pages >= LINK_PAGES_MAX
-    for work in () if is_unfinished else index.refresh(files, asked_at=cursor.asked_at, now=search.now):
+    delivered_until, _ = search.completeness.slowest or (0, "")
+    steps = index.refresh(files, asked_at=cursor.asked_at, now=search.now, delivered_until=delivered_until)
+    for work in () if is_unfinished else steps:
         effort.work += work
         if effort.is_over():
             return None

@@ -35,11 +35,11 @@ from keycluster.node.audit.lookup_messages import (
     Verify,
 )
 from keycluster.node.audit_tools.lookup import file_cache, link_index
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles, OperatorFiles
 from keycluster.node.audit_tools.lookup.file_cache import FileCache
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import Caches, search_page
 from keycluster.node.audit_tools.lookup.total_pages import TrailChanged
+from keycluster.node.audit_tools.reading.account_files import AccountFiles, OperatorFiles
 from keycluster.node.audit_tools.reading.files import TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.scratch import ScratchFailed, open_scratch

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from keycluster.cluster.wire.trail import LookupEventsResponse
 from keycluster.node.audit.summaries.positions import ChainRange, Positions
 from keycluster.node.audit_tools.lookup import paging
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles, before_day_of
 from keycluster.node.audit_tools.lookup.paging import Effort, SplitStep, TotalsCursor
+from keycluster.node.audit_tools.reading.account_files import AccountFiles, before_day_of
 from keycluster.node.audit_tools.reading.callers import CallerPage
 from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, UnreadableFiles

@@ -3,6 +3,7 @@
 - `sources`: the interface for sources of files, and its implementation for directories
 - `buckets`: the implementation for buckets
 - `files`: lists and decompresses files; `parts` divides large ones
+- `account_files`: lists an account's files for one page of a search; `trail_days` lists many days in one go
 - `events`: the record fields that are searched and counted
 - `catalogue`, `filters`: event names, and parsers for search filters
 - `iam_resources`, `attributes`: the IAM resources that a record names, and CloudTrail's lookup attributes
@@ -11,7 +12,7 @@
 - `links`: extends a search to an access key's sessions, an alias's keys and a user's other names
 - `requests`, `callers`: the request and the results of a search, in the API's types
 - `restores`: the writes that a restore undid
-- `usage`: counts an account's calls and key-hours for a month, from the days that `account_days` lists
+- `usage`: counts an account's calls and key-hours for a month
 - `call_counts`: the calls; `key_records`, `inventories`, `lifecycles`: the key-hours
 - `scratch`: collections that spill to disk
 - `prices`: turns usage into a bill

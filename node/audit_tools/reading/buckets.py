@@ -56,8 +56,8 @@ class BucketSource:
         """The name of the file that was read last, and its metadata."""
         self._failures = 0
 
-    def folders(self, prefixes: Iterable[str]) -> Iterator[str]:
-        for found in self._each(partial(self._bucket.folders, prefix) for prefix in prefixes):
+    def folders(self, prefixes: Iterable[str], *, with_files: bool = False) -> Iterator[str]:
+        for found in self._each(partial(self._bucket.folders, prefix, with_objects=with_files) for prefix in prefixes):
             yield from found
 
     def names(self, spans: Iterable[Span]) -> Iterator[str]:

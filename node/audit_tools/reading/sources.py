@@ -57,8 +57,8 @@ class SourceFailed(Exception):
 class Source(Protocol):
     """A location that a trail was delivered to. All methods may raise OSError, and `read` also `SourceFailed`."""
 
-    def folders(self, prefixes: Iterable[str]) -> Iterator[str]:
-        """Yields the subdirectories of these directories. Directory names end in `/`."""
+    def folders(self, prefixes: Iterable[str], *, with_files: bool = False) -> Iterator[str]:
+        """Yields the subdirectories of these directories, and optionally their files. Directory names end in `/`."""
         ...
 
     def names(self, spans: Iterable[Span]) -> Iterator[str]:
@@ -111,9 +111,9 @@ class DirectorySource:
 
     root: Path
 
-    def folders(self, prefixes: Iterable[str]) -> Iterator[str]:
+    def folders(self, prefixes: Iterable[str], *, with_files: bool = False) -> Iterator[str]:
         for prefix in prefixes:
-            yield from (name for name in self._entries(prefix) if name.endswith("/"))
+            yield from (name for name in self._entries(prefix) if with_files or name.endswith("/"))
 
     def names(self, spans: Iterable[Span]) -> Iterator[str]:
         for span in spans:

@@ -49,13 +49,22 @@ from keycluster.node.audit_tools.reading.events import (
     is_plain,
     split_records,
 )
-from keycluster.node.audit_tools.reading.files import ALWAYS, DamagedFile, Period, Reporter, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.files import (
+    ALWAYS,
+    DamagedFile,
+    Period,
+    Reporter,
+    TrailFile,
+    batched,
+    newest_in,
+)
 from keycluster.node.audit_tools.reading.sources import Source, SourceFailed, Span
 
 T = TypeVar("T")
 
 SCAN_MEMORY_MAX: Final = 2 << 20
 """A scan yields a summary whenever its builder takes this much, because the smallest helper has little to spare."""
+DAYS_AHEAD: Final = 8
 UNUSABLE: Final = (DamagedSummary, OSError, SourceFailed)
 """The errors of a summary that can't be read. Credentials may allow reading only `AWSLogs/`, so none is fatal."""
 
@@ -196,6 +205,8 @@ class SummaryReader:
         self._reporter = reporter
         self._seconds = range(math.ceil(period.begin.timestamp()), math.ceil(period.end.timestamp()))
         self._uses_stored = uses_stored
+        self._listed: dict[tuple[Source, str], list[str]] = {}
+        """The day summaries that `look_ahead` found last, by directory of log files."""
         names = "|".join(name for name, section in EVENT_SECTIONS.items() if section in self._sections)
         is_by_name = self._sections <= set(EVENT_SECTIONS.values())
         self._prefilter = re.compile(f'"eventName"\\s*:\\s*"(?:{names})"'.encode()) if is_by_name else None
@@ -207,11 +218,11 @@ class SummaryReader:
 
     def cover(self, files: Iterable[TrailFile]) -> Iterator[Summary | TrailFile]:
         """Yields, for each day in turn, its stored summaries and then the files that they don't cover."""
-        for _, of_day in groupby(files, lambda file: file.newest.date()):
-            day = list(of_day)
+        for day in self.look_ahead(list(day) for _, day in groupby(files, lambda file: file.newest.date())):
             covered = set[str]()
+            folders = by_folder(day)
             for find in (self.of_day, self.of_files):
-                for folder in by_folder(day):
+                for folder in folders:
                     for summary in find([file for file in folder if file.name not in covered]):
                         covered.update(summary.names)
                         yield summary
@@ -220,14 +231,29 @@ class SummaryReader:
                 source.expect([file.name for file in left if file.source == source])
             yield from left
 
+    def look_ahead(self, days: Iterable[list[TrailFile]]) -> Iterator[list[TrailFile]]:
+        """Yields the same days, and prefetches their day summaries for `of_day`. Years take thousands of requests."""
+        for some in batched(days, DAYS_AHEAD):
+            # One directory a day is all that an account has in one source. `of_day` lists any other by itself.
+            firsts = [day[0] for day in some if day and self._uses_stored]
+            self._listed.clear()
+            for source in {file.source for file in firsts}:
+                folders = dict.fromkeys(folder_of(file.name) for file in firsts if file.source == source)
+                with suppress(OSError):
+                    found = day_summaries(source, *folders)
+                    self._listed.update(((source, folder), found.get(folder, [])) for folder in folders)
+                    source.expect([names[0] for names in found.values()])
+            yield from some
+
     def of_day(self, files: Sequence[TrailFile]) -> Iterator[Summary]:
         """Yields the usable day summary that covers most of these files, if any. They must be in one directory."""
         if files and self._uses_stored:
             source, by_name = files[0].source, {file.name: file for file in files}
-            folder, names = folder_of(files[0].name), list[str]()
-            with suppress(OSError):
-                names += day_summaries(source, folder).get(folder, ())
-            for name in names:
+            folder = folder_of(files[0].name)
+            if (names := self._listed.get((source, folder))) is None:
+                with suppress(OSError):
+                    names = day_summaries(source, folder).get(folder)
+            for name in names or ():
                 if (summary := self._claim(source, name, by_name)) is not None:
                     yield summary
                     return
@@ -323,10 +349,10 @@ def by_folder(files: Iterable[TrailFile]) -> Iterable[list[TrailFile]]:
     return folders.values()
 
 
-def day_summaries(source: Source, log_folder: str) -> dict[str, list[str]]:
-    """Lists the day summaries for a directory of log files and all below it, fullest first. Raises OSError."""
+def day_summaries(source: Source, *log_folders: str) -> dict[str, list[str]]:
+    """Lists the day summaries for directories of log files, fullest first. Raises OSError."""
     found = defaultdict[str, list[str]](list)
-    for name in source.names([Span(layout.summary_folder(log_folder, layout.OF_DAYS))]):
+    for name in source.names(Span(layout.summary_folder(folder, layout.OF_DAYS)) for folder in log_folders):
         if layout.DAY_SUMMARY.fullmatch(base_name(name)):
             found[layout.log_folder_of(name)].insert(0, name)
     return found

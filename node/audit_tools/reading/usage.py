@@ -16,10 +16,19 @@ import apsw
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit.summaries.content import Section
-from keycluster.node.audit_tools.reading.account_days import AccountDays, regions_of
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.call_counts import CallCounts
 from keycluster.node.audit_tools.reading.events import Event, decode_events
-from keycluster.node.audit_tools.reading.files import FILE_SPAN, Period, Reporter, TrailFile, batched, read_parts
+from keycluster.node.audit_tools.reading.files import (
+    ALWAYS,
+    DATED,
+    FILE_SPAN,
+    Period,
+    Reporter,
+    TrailFile,
+    batched,
+    read_parts,
+)
 from keycluster.node.audit_tools.reading.inventories import Inventory, ListedKey, Position
 from keycluster.node.audit_tools.reading.key_records import KeyRecords
 from keycluster.node.audit_tools.reading.lifecycles import Month, full_hour, next_hour
@@ -27,6 +36,7 @@ from keycluster.node.audit_tools.reading.restores import Restore, restore_of
 from keycluster.node.audit_tools.reading.scratch import ScratchSeenEvents, SortedTable, open_scratch
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader
+from keycluster.node.audit_tools.reading.trail_days import TrailDays, trails_in
 
 LATER_DAYS: Final = 8
 """The days after a month are read this many at a time, because deciding whether to go on examines every key."""
@@ -143,7 +153,11 @@ def count_months(
     A month's `calls` and `keys` are in `scratch`, and are valid until the next month is yielded.
     """
     counts = CallCounts(trail.account, scratch)
-    names = [trail.region] if trail.region else regions_of(trail.sources, trail.account)
+    names = (
+        [trail.region]
+        if trail.region
+        else sorted({one.region for one in trails_in(trail.sources, account=trail.account)})
+    )
     regions = [one for name in names if (one := _RegionReader(trail, name, scratch)).oldest]
     for region in regions:
         region.read(months, counts)
@@ -174,6 +188,10 @@ def count_months(
         )
 
 
+def _dated_days(sources: Sequence[Source], account: str, region: str) -> TrailDays:
+    return TrailDays([AccountFiles(source, region, account) for source in sources], Period(DATED, ALWAYS.end))
+
+
 class _RegionReader:
     """Reads the days of one region that a bill needs."""
 
@@ -181,12 +199,12 @@ class _RegionReader:
         self._trail = trail
         self._region = region
         self._seen = ScratchSeenEvents(scratch, f"calls in {region}")
-        self._own = AccountDays(trail.sources, trail.account, region)
-        self._regions = AccountDays(trail.sources, REGION_ACCOUNT, region)
+        self._own = _dated_days(trail.sources, trail.account, region)
+        self._regions = _dated_days(trail.sources, REGION_ACCOUNT, region)
         self._reader = partial(SummaryReader, reporter=trail.reporter, uses_stored=trail.uses_summaries)
         self.keys = KeyRecords(trail.account, region, scratch, self._read_inventory)
-        firsts = (files[0].newest for day in sorted(self._own.days) for files in self._own.files([day]))
-        self.oldest = next(firsts, None)
+        first = self._own.first_file(newest_first=False)
+        self.oldest = None if first is None else first.newest
 
     def read(self, months: Sequence[Month], counts: CallCounts) -> None:
         period = Period(months[0].begin, months[-1].end)
@@ -233,8 +251,8 @@ class _RegionReader:
             elif found in inventory.files:
                 yield from (key for _, keys in read_parts([found], inventory.decode, reporter) for key in keys)
 
-    def _files(self, trail: AccountDays, days: Sequence[date]) -> Iterator[TrailFile]:
-        for done, files in enumerate(trail.files(days)):
+    def _files(self, trail: TrailDays, days: Sequence[date]) -> Iterator[TrailFile]:
+        for done, (_, files) in enumerate(trail.by_day(days)):
             self._trail.expects(len(files) * (len(days) - done))
             yield from files
 

@@ -96,10 +96,10 @@ class SimObjectStore:
             await self._hang()
         raise ObjectStoreFailed(f"it {outage}")
 
-    async def folders(self, prefix: str) -> Sequence[str]:
+    async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
         await self._request()
         below = (name.removeprefix(prefix) for name in self.objects if name.startswith(prefix))
-        return sorted({f"{prefix}{name.partition('/')[0]}/" for name in below if "/" in name})
+        return sorted({prefix + "".join(name.partition("/")[:2]) for name in below if with_objects or "/" in name})
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
         await self._request()

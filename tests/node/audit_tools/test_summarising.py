@@ -34,7 +34,7 @@ from keycluster.node.audit.summaries.content import (
 from keycluster.node.audit.summaries.positions import ChainRange, Positions
 from keycluster.node.audit_tools import summarising
 from keycluster.node.audit_tools.checking.files import TrailFiles
-from keycluster.node.audit_tools.checking.summaries import CONTRADICTS, COVERS_MISSING
+from keycluster.node.audit_tools.checking.summaries import CONTRADICTS
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading import files as trail_files
 from keycluster.node.audit_tools.reading import parts, summaries
@@ -136,9 +136,9 @@ def objects_read(root, period=ALWAYS):
     return source.kinds
 
 
-def contradictions(root, problem=CONTRADICTS, since=None):
+def contradictions(root, since=None):
     report = check_trail(TrailFiles([DirectorySource(root)]), keys={}, since=since, checks_summaries=True)
-    return [root / finding.file for finding in report.findings if finding.problem == problem]
+    return [root / finding.file for finding in report.findings if finding.problem == CONTRADICTS]
 
 
 def test_a_merged_day_is_one_object_with_a_row_for_each_role_key_and_operation(trail):
@@ -269,14 +269,13 @@ def test_verification_names_a_forged_summary(trail, kind, forgery):
     assert contradictions(trail) == [path]
 
 
-def test_a_made_up_file_does_not_exempt_a_summary_from_verification(trail):
+def test_a_summary_that_escapes_verification_by_a_made_up_file_is_not_used(trail):
     summarise(trail)
     (path,) = paths(trail, "days-1")
     header, sections = decode_summary(path.read_bytes())
     made_up = replace(header.files[0], name=header.files[0].name.replace(".json", "X.json"))
     path.write_bytes(encode_summary(replace(header, files=[*header.files, made_up]), sections))
-    assert contradictions(trail, COVERS_MISSING) == [path]
-    assert contradictions(trail, COVERS_MISSING, since=datetime.fromtimestamp(DAY * DAY_S + 900, UTC)) == []
+    assert objects_read(trail) == {"days-1": 1, "files-1": 3}
 
 
 @pytest.mark.parametrize("name", ["x.new", f"{ACCOUNT}_CloudTrail_{REGION}_20200101T0000Z_A.json.gz"])

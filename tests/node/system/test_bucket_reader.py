@@ -38,6 +38,7 @@ async def test_what_was_created_is_found(moto: str) -> None:
     s3_client(moto).put_object(Bucket=BUCKET.name, Key="t/outside", Body=b"")
     reader = reader_at(moto)
     assert sorted(await reader.folders("t/")) == ["t/a/", "t/b/"]
+    assert sorted(await reader.folders("t/", with_objects=True)) == ["t/a-", "t/a/", "t/b/"]
     assert list(await reader.names("t/", after="", count=3)) == ["t/a-", "t/a/1.gz", "t/a/2.gz"]
     assert list(await reader.names("t/", after="t/a/1.gz", count=9)) == ["t/a/2.gz", "t/b/1.gz"]
     # S3's console creates such directory markers.

@@ -11,7 +11,7 @@ from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.node.audit.lookup_messages import Search
 from keycluster.node.audit_tools.lookup import pages, paging
-from keycluster.node.audit_tools.lookup.account_files import OperatorFiles
+from keycluster.node.audit_tools.reading.account_files import OperatorFiles
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record

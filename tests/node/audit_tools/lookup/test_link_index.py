@@ -3,13 +3,15 @@
 import pytest
 
 from keycluster.node.audit_tools.lookup import link_index, pages, paging
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.links import LINK_BYTES
+from keycluster.node.audit_tools.reading.query import Query
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from tests.support.node.audit_tools.lookup.searches import all_pages, both_ways
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn, moment
 from tests.support.node.audit_tools.reading.plain_records import event, on_key, root, write_files
+from tests.support.node.audit_tools.summaries import summarise
 
 LEAKED, SESSION, CHAINED, FOREIGN = (
     f"{start}{letter * 16}" for start, letter in zip(("AKIA", *["ASIA"] * 3), "ABCD", strict=True)
@@ -105,14 +107,27 @@ def test_a_later_search_reads_no_file_for_its_links_again(trail, monkeypatch):
     assert search(trail, links=links, principal=LEAKED, start_time=start_time) == first
 
 
-def test_an_old_day_with_a_summary_is_not_listed(trail, monkeypatch):
-    monkeypatch.setattr(link_index, "LISTED_DAYS", 2)
-    listed, names_in = [], AccountFiles.names_in
-    monkeypatch.setattr(AccountFiles, "names_in", lambda files, day: listed.append(day) or names_in(files, day))
-    for way, count in zip(both_ways(trail), (10, 2), strict=True):
-        listed.clear()
-        notes = search(trail, key="alias/cards", start_time=moment("2026-01-01").timestamp(), **way)[1]
-        assert ("has pointed to 2 keys" in notes, len(listed)) == (True, count)
+def test_an_alias_change_in_a_late_file_of_an_old_merged_day_is_followed(trail):
+    write_files(trail, *(event(f"2026-01-{day:02}", "Encrypt") for day in range(1, 32)))
+    summarise(trail)
+    write_files(trail, event("2025-12-02", "CreateAlias", {"aliasName": "alias/late"}, resources=on_key(NEW_KEY)))
+    assert search(trail, key="alias/late", operation="Decrypt")[::2] == ([6], "")
+
+
+def test_only_days_that_all_nodes_had_delivered_are_not_listed_again(trail):
+    links, now = LinkIndexes(), moment("2025-12-11").timestamp()
+
+    def keys_after(seconds, delivered_until):
+        index = links.of(ACCOUNT, with_sessions=False, uses_summaries=True)
+        files, at = AccountFiles(DirectorySource(trail), "us-east-1", ACCOUNT), now + seconds
+        list(index.refresh(files, asked_at=at, now=at, delivered_until=moment(delivered_until).timestamp()))
+        return index.links.extend(Query(key="alias/late"), accounts=[ACCOUNT]).query.keys
+
+    assert keys_after(0, "2025-12-05T23:59") == set()
+    for day, key in (("2025-12-04", OLD_KEY), ("2025-12-05", NEW_KEY)):
+        write_files(trail, event(day, "UpdateAlias", {"aliasName": "alias/late"}, resources=on_key(key)))
+    assert keys_after(1, "2025-12-11") == {NEW_KEY}
+    assert keys_after(link_index.LISTING_KEPT_S, "2025-12-11") == {OLD_KEY, NEW_KEY}
 
 
 def test_sessions_do_not_crowd_out_aliases(trail):

@@ -23,6 +23,7 @@ from keycluster.node.audit_tools.reading.sources import (
     Span,
     spans_of,
 )
+from keycluster.node.audit_tools.reading.trail_days import TrailDays, trails_in
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
 from tests.support.node.audit_tools.reading.memory_reader import MemoryReader
@@ -132,3 +133,16 @@ def test_bucket_that_fails_is_left(loop: BlockingPortal) -> None:
                 assert source.read("file", 10) == b"x"
     with pytest.raises(SourceFailed, match=r"^s3://trail: ExpiredToken$"):
         source.read("file", 10)
+
+
+@pytest.mark.parametrize("stray", ["", "2025/", "2025/12/", "2025/12/2/", "2025/12/02/more/", "copied/a/b/c/"])
+def test_a_log_file_outside_its_days_directory_is_listed_in_its_turn(loop, tmp_path, stray):
+    names = [
+        f"AWSLogs/{ACCOUNT}/CloudTrail/eu-1/{folder}{ACCOUNT}_CloudTrail_eu-1_202512{time}Z_A.json.gz"
+        for folder, time in (("2025/12/01/", "01T1200"), (stray, "02T1100"), ("2025/12/02/", "02T1200"))
+    ]
+    objects = dict.fromkeys(names, b"")
+    for source in (copy(objects, tmp_path), BucketSource(MemoryReader(objects), loop)):
+        days = TrailDays(list(trails_in([source])))
+        assert [file.name for file in days.files(newest_first=False)] == names
+        assert [file.name for file in days.files(newest_first=True)] == names[::-1]

@@ -4,9 +4,9 @@ import time
 
 from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.node.audit.lookup_messages import Search
-from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import Caches, search_page
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT
 from tests.support.node.audit_tools.summaries import summarise
 

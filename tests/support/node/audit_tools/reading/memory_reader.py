@@ -27,9 +27,9 @@ class MemoryReader:
     def __str__(self) -> str:
         return "s3://trail"
 
-    async def folders(self, prefix: str) -> Sequence[str]:
-        inner = [name.removeprefix(prefix) for name in self.objects if name.startswith(prefix)]
-        return sorted({f"{prefix}{name.partition('/')[0]}/" for name in inner if "/" in name})
+    async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
+        below = (name.removeprefix(prefix) for name in self.objects if name.startswith(prefix))
+        return sorted({prefix + "".join(name.partition("/")[:2]) for name in below if with_objects or "/" in name})
 
     async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
         self.listed.append((prefix, after))

@@ -22,11 +22,11 @@ class AccountFiles:
         self.source = source
         self.region = region
         self.account = account
-        self._folder = f"{ROOT}{account}/{RECORDS}/{region}/"
+        self.folder = f"{ROOT}{account}/{RECORDS}/{region}/"
         self._start = f"{account}_{RECORDS}_{region}_"
 
     def named(self, tail: str) -> TrailFile | None:
-        name = f"{self._folder}{tail[:4]}/{tail[4:6]}/{tail[6:8]}/{self._start}{tail}"
+        name = f"{self.folder}{tail[:4]}/{tail[4:6]}/{tail[6:8]}/{self._start}{tail}"
         newest = newest_in(name)
         return None if newest is None else TrailFile(self.source, name, newest)
 
@@ -35,22 +35,23 @@ class AccountFiles:
 
     def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
         """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
-        return (self.files_of(self.names_in(folder)) for folder in self.day_folders(first, last))
+        folders = self._days(self.folder, 3, self.day_folder(first), self.day_folder(last))
+        return (self.files_of(self._names_in(folder)) for folder in folders)
 
     def files_of(self, names: Iterable[str]) -> list[TrailFile]:
         return [TrailFile(self.source, name, newest) for name in names if (newest := newest_in(name))]
 
-    def day_folders(self, first: date, last: date) -> Iterator[str]:
-        return self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}")
+    def day_folder(self, day: date) -> str:
+        return f"{self.folder}{day.isoformat().replace('-', '/')}/"
 
-    def names_in(self, folder: str) -> list[str]:
+    def _names_in(self, folder: str) -> list[str]:
         start = folder + day_prefix_in(folder)
         return [name for name in self.source.names([Span(folder)]) if name.startswith(start)][::-1]
 
     def start(self) -> datetime | None:
         """Returns the start of the first day with files, if there is one. Raises OSError."""
-        first, last = f"{self._folder}{_path(DATED)}", f"{self._folder}{_path(date.max)}"
-        for folder in self._days(self._folder, 3, first, last, reverse=False):
+        first, last = self.day_folder(DATED.date()), self.day_folder(date.max)
+        for folder in self._days(self.folder, 3, first, last, reverse=False):
             if newest := next(filter(None, map(newest_in, self.source.names([Span(folder)]))), None):
                 return datetime(newest.year, newest.month, newest.day, tzinfo=UTC)
         return None
@@ -62,7 +63,7 @@ class AccountFiles:
 
 
 class OperatorFiles(AccountFiles):
-    """An operator's account's files, merged with the region's. `day_folders` and `start` cover only the account."""
+    """An operator's account's files, merged with the region's. `folder` and `start` cover only the account."""
 
     def __init__(self, source: Source, region: str, account: str) -> None:
         super().__init__(source, region, account)
@@ -85,16 +86,5 @@ def before_day_of(moment: datetime) -> str:
     return f"{moment - timedelta(days=1):%Y%m%d}T2359Z_~.json.gz"
 
 
-def day_of_folder(folder: str) -> date | None:
-    try:
-        return date.fromisoformat("-".join(folder.split("/")[-4:-1]))
-    except ValueError:
-        return None
-
-
 def _day_of(files: list[TrailFile]) -> date:
     return files[0].newest.date()
-
-
-def _path(day: date) -> str:
-    return f"{day:%Y/%m/%d/}"

@@ -1,0 +1,108 @@
+"""Lists log files by day and on demand, for bills, links and searches of files.
+
+Three years have a million files. Listing them all first would take minutes, and hundreds of MiB.
+"""
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from datetime import date
+from itertools import chain, groupby
+from operator import attrgetter, itemgetter
+from typing import Final
+
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
+from keycluster.node.audit_tools.reading.files import ALWAYS, FILE_SPAN, Period, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.sources import RECORDS, Source, Span, spans_of
+
+_DEPTH: Final = 3
+"""The levels of directories below a region's: year, month and day."""
+
+
+def trails_in(sources: Sequence[Source], *, account: str = "") -> Iterator[AccountFiles]:
+    """Yields the files of each source, account and region. Raises OSError."""
+    for source in sources:
+        for span in spans_of(source, RECORDS, account=account):
+            _, its_account, _, region, _ = span.prefix.split("/")
+            yield AccountFiles(source, region, its_account)
+
+
+class TrailDays:
+    """The days whose files can have records of a period. The constructor and all methods may raise OSError.
+
+    A *stray* is a log file outside a day's directory, as in a copy made by hand. It belongs to the day in its name.
+    """
+
+    def __init__(self, trails: Sequence[AccountFiles], period: Period = ALWAYS) -> None:
+        self.trails: set[AccountFiles] = set()
+        """Those that have any of the days."""
+        self._period = period
+        self._first, self._last = period.begin.date(), (min(period.end, ALWAYS.end - FILE_SPAN) + FILE_SPAN).date()
+        self._folders = defaultdict[Source, dict[date, list[str]]](dict)
+        self._strays = defaultdict[date, list[TrailFile]](list)
+        for trail in trails:
+            self._find_days(trail)
+        self.days = set(self._strays).union(*self._folders.values())
+        """A day's directory may be empty."""
+
+    def _find_days(self, trail: AccountFiles) -> None:
+        first, last = trail.day_folder(self._first), trail.day_folder(self._last)
+        folders, strays = [trail.folder], list[str]()
+        for _ in range(_DEPTH):
+            entries = list(trail.source.folders(folders, with_files=True))
+            strays += (one for one in entries if not one.endswith("/"))
+            inner = (one for one in entries if one.endswith("/"))
+            folders = [one for one in inner if first[: len(one)] <= one <= last or not one.split("/")[-2].isdigit()]
+        for folder in folders:
+            if (day := _day_of(folder)) is None:
+                strays += trail.source.names([Span(folder)])
+            else:
+                self._folders[trail.source].setdefault(day, []).append(folder)
+                self.trails.add(trail)
+        for file in trail.files_of(strays):
+            if file.may_have(self._period):
+                self._strays[file.newest.date()].append(file)
+                self.trails.add(trail)
+
+    def by_day(self, days: Sequence[date]) -> Iterator[tuple[date, list[TrailFile]]]:
+        """Yields those of the days that have files, in the given order. A day's files come oldest first.
+
+        Days are whole, because a day summary is used only if all of its files are listed. A bucket is listed ahead.
+        """
+        strays = ((place, self._strays[day]) for place, day in enumerate(days) if day in self._strays)
+        merged = heapq.merge(strays, *(self._list(source, days) for source in self._folders), key=itemgetter(0))
+        for place, parts in groupby(merged, itemgetter(0)):
+            if files := sorted(chain.from_iterable(part for _, part in parts), key=attrgetter("newest", "name")):
+                yield days[place], files
+
+    def _list(self, source: Source, days: Sequence[date]) -> Iterator[tuple[int, list[TrailFile]]]:
+        """Yields the files of each of the days' directories, with the day's index."""
+        places = {one: place for place, day in enumerate(days) for one in self._folders[source].get(day, ())}
+        folders, folder, files = iter(places), None, list[TrailFile]()
+        for name in source.names(map(Span, places)):
+            while folder is None or not name.startswith(folder):
+                if folder is not None:
+                    yield places[folder], files
+                folder, files = next(folders), []
+            if newest := newest_in(name):
+                files.append(TrailFile(source, name, newest))
+        if folder is not None:
+            yield places[folder], files
+
+    def files(self, *, newest_first: bool) -> Iterator[TrailFile]:
+        for _, files in self.by_day(sorted(self.days, reverse=newest_first)):
+            yield from reversed(files) if newest_first else files
+
+    def first_file(self, *, newest_first: bool) -> TrailFile | None:
+        """Returns the first of `files` that can have a record of the period, without listing further days."""
+        for day in sorted(self.days, reverse=newest_first):
+            if found := [file for _, files in self.by_day([day]) for file in files if file.may_have(self._period)]:
+                return found[-1 if newest_first else 0]
+        return None
+
+
+def _day_of(folder: str) -> date | None:
+    try:
+        return date.fromisoformat("-".join(folder.split("/")[-1 - _DEPTH : -1]))
+    except ValueError:
+        return None
