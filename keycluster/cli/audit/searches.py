@@ -158,7 +158,7 @@ def _extended(
 
 
 def _from_summaries(files: Iterable[TrailFile], query: Query, totals: Totals, reporter: Reporter) -> list[CallerEvents]:
-    reader = SummaryReader(totals.sections, reporter, period=query.period)
+    reader = SummaryReader(totals.sections, reporter, period=query.period, rows=totals.rows)
     for day in reader.look_ahead(list(day) for _, day in groupby(files, lambda file: file.newest.date())):
         left: list[TrailFile] = []
         for folder in by_folder(day):

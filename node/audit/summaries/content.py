@@ -9,15 +9,16 @@ rebuilds summaries and compares them.
 """
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from gzip import GzipFile
 from hashlib import sha256
 from io import BytesIO
-from typing import Annotated, Final, Literal, TypeVar
+from itertools import accumulate
+from typing import Annotated, Final, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Raw, Struct
 
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.summaries.positions import ChainRange
@@ -113,7 +114,7 @@ class Target(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
     alias_name: str | None = None
 
 
-class Reads(Struct, rename="camel", frozen=True):
+class _Columns(Struct, Generic[T], rename="camel", frozen=True):
     """The counted calls, with one row for each kind, caller and target. It is stored by column, which decodes fastest.
 
     The columns `kind`, `caller`, `target` and `place` hold indexes into the four tables.
@@ -121,7 +122,7 @@ class Reads(Struct, rename="camel", frozen=True):
 
     kinds: list[Kind] = []
     callers: list[Caller] = []
-    targets: list[Target] = []
+    targets: list[T] = []
     places: list[tuple[str, str]] = []
     """Pairs of an incarnation and a log file's base name."""
     kind: list[Natural] = []
@@ -141,6 +142,19 @@ class Reads(Struct, rename="camel", frozen=True):
             raise ValueError("its columns differ in length")
         if any(max(column, default=-1) >= size for column, size in zip(indexes, sizes, strict=True)):
             raise ValueError("an index is out of range")
+
+
+class Reads(_Columns[Target], frozen=True):
+    """The counted calls, with their targets decoded."""
+
+
+class RowPrefilter(NamedTuple):
+    """Describes all rows that a search can match, by strings in lower-cased JSON."""
+
+    in_targets: Sequence[bytes]
+    """A row is needed if its target has one of these."""
+    anywhere: Sequence[bytes]
+    """All rows are needed if the section has one of these."""
 
 
 Minutes = list[tuple[Kind, dict[Second, Natural]]]
@@ -195,9 +209,41 @@ def decode_summary(content: bytes) -> tuple[Header, dict[Section, bytes]]:
     return header, {name: stream.read(one.size) for name, one in header.sections.items() if not one.is_apart}
 
 
-def decode_counts(section: bytes, kind: type[T]) -> T:
-    """Decodes `Reads` or `Minutes`. Raises `DamagedSummary`."""
-    return _decoded(_first_line(section)[0], kind)
+def decode_minutes(section: bytes) -> Minutes:
+    """Raises `DamagedSummary`."""
+    return _decoded(_first_line(section)[0], Minutes)
+
+
+def decode_reads(section: bytes, prefilter: RowPrefilter | None = None) -> Reads:
+    """Returns at least the rows that pass the prefilter. Raises `DamagedSummary`.
+
+    Two thirds of the section are targets, of which a search for one key needs only a few.
+    """
+    line = _first_line(section)[0]
+    # With escapes or line breaks, a forgery could hide a key from the prefilter, and still agree with the records.
+    if prefilter is None or b"\\" in line or line.find(b"\n", 0, -1) >= 0:
+        return _decoded(line, Reads)
+    folded = line.lower()
+    if any(word in folded for word in prefilter.anywhere):
+        return _decoded(line, Reads)
+    if not any(word in folded for word in prefilter.in_targets):
+        return Reads()
+
+    whole = _decoded(line, _Columns[Raw])
+    kept = {old: new for new, old in enumerate(sorted(targets_with(prefilter.in_targets, whole.targets)))}
+    rows = [row for row, target in enumerate(whole.target) if target in kept]
+    columns = (whole.kind, whole.caller, whole.target, whole.calls, whole.first, whole.last, whole.place, whole.number)
+    kind, caller, target, *others = ([column[row] for row in rows] for column in columns)
+    targets = [_decoded(bytes(whole.targets[old]), Target) for old in kept]
+    return Reads(whole.kinds, whole.callers, targets, whole.places, kind, caller, [kept[i] for i in target], *others)
+
+
+def targets_with(words: Sequence[bytes], targets: Sequence[Target | Raw]) -> set[int]:
+    """Returns the indexes of the targets whose lower-cased JSON has any of the words. A loop is 2.5 times slower."""
+    lines, found = msgspec.json.Encoder().encode_lines(targets).lower(), set[int]()
+    for word in words:
+        found.update(accumulate(before.count(b"\n") for before in lines.split(word)[:-1]))
+    return found
 
 
 def records_line(file: str, records: list[bytes]) -> bytes:

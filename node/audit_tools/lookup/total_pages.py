@@ -56,7 +56,9 @@ class TotalsPage:
         self._effort = effort
         self._counted = counted
         self._unreadable = UnreadableFiles()
-        self._reader = SummaryReader(totals.sections, self._unreadable, period=query.period, uses_stored=uses_summaries)
+        self._reader = SummaryReader(
+            totals.sections, self._unreadable, period=query.period, uses_stored=uses_summaries, rows=totals.rows
+        )
         self._reader.counted.update((day, Positions(ranges)) for day, ranges in cursor.positions.items())
         self._callers = CallerPage(paging.PAGE_BYTES_MAX)
 

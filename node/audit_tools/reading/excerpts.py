@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, batched, read_parts
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader, by_folder
-from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
+from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter, prefilter_of
 
 T = TypeVar("T")
 
@@ -61,7 +61,9 @@ class ExcerptFinder:
             filters = [SummaryFilter(query) for query in self._queries()]
             sections = {section for one in filters for section in one.sections}
             for folder in by_folder(files):
-                for summary in summaries(SummaryReader(sections, UnreadableFiles()), folder):
+                for summary in summaries(
+                    SummaryReader(sections, UnreadableFiles(), rows=prefilter_of(filters)), folder
+                ):
                     by_name = _excerpts(summary, filters)
                     found.update((file, by_name[file.name]) for file in folder if file.name in by_name)
         return found

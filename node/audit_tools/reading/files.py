@@ -31,8 +31,7 @@ hangs."""
 DATED: Final = datetime(1971, 1, 1, tzinfo=UTC)
 """All real timestamps are later than this. A node that didn't know the time dates its records 1970."""
 
-_NAME: Final = re.compile(r"\d{12}_CloudTrail_[a-z0-9-]+_(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)Z_[^_/]+", re.ASCII)
-_SUFFIX: Final = ".json.gz"
+_NAME: Final = re.compile(r"\d{12}_CloudTrail_[a-z0-9-]+_(\d{8}T(?:[01]\d|2[0-3])\d\d)Z_[^_/]+\.json\.gz", re.ASCII)
 _GZIP: Final = zlib.MAX_WBITS | 16  # zlib then also verifies the trailing checksum.
 _INFLATE_BYTES: Final = 1 << 16
 BLOCK_BYTES_MAX: Final = 1 << 18
@@ -166,17 +165,14 @@ def list_files(
 
 def newest_in(name: str) -> datetime | None:
     """Returns the end of the minute in a log file's name, or None if it isn't a log file's name."""
-    if not name.endswith(_SUFFIX):
-        return None
-    parts = _NAME.fullmatch(name.removesuffix(_SUFFIX).rpartition("/")[2])
+    parts = _NAME.fullmatch(name, name.rfind("/") + 1)
     if parts is None:
         return None
-    year, month, day, hour, minute = map(int, parts.groups())
     try:
-        newest = datetime(year, month, day, hour, minute, 59, 999_999, tzinfo=UTC)
+        newest = datetime.fromisoformat(f"{parts[1]}59.999999Z")
     except ValueError:
         return None
-    return newest if year >= 1970 else None
+    return newest if newest.year >= 1970 else None
 
 
 def unpack(content: bytes) -> bytes:

@@ -31,9 +31,11 @@ from keycluster.node.audit.summaries.content import (
     Header,
     Minutes,
     Reads,
+    RowPrefilter,
     Section,
     checksum,
-    decode_counts,
+    decode_minutes,
+    decode_reads,
     decode_summary,
     records_lines,
 )
@@ -93,10 +95,17 @@ class Summary:
     kept: Mapping[Section, bytes]
 
     @classmethod
-    def of(cls, source: Source, folder: str, header: Header, sections: Mapping[Section, bytes]) -> "Summary":
+    def of(
+        cls,
+        source: Source,
+        folder: str,
+        header: Header,
+        sections: Mapping[Section, bytes],
+        rows: RowPrefilter | None = None,
+    ) -> "Summary":
         """Raises `DamagedSummary`."""
-        reads = decode_counts(sections[Section.READS], Reads) if Section.READS in sections else Reads()
-        minutes = decode_counts(sections[Section.MINUTES], Minutes) if Section.MINUTES in sections else []
+        reads = decode_reads(sections[Section.READS], rows) if Section.READS in sections else Reads()
+        minutes = decode_minutes(sections[Section.MINUTES]) if Section.MINUTES in sections else []
         if reads.places and not {file for _, file in reads.places} <= {file.name for file in header.files}:
             raise DamagedSummary("it counts calls of a file that it doesn't cover")
         return cls(source, folder, header, reads, minutes, {one: sections[one] for one in sections if one in KEPT})
@@ -174,7 +183,7 @@ class StoredSummary:
         ):
             raise DamagedSummary("it isn't about its day's log files")
 
-    def load(self, sections: Collection[Section] = frozenset(Section)) -> Summary:
+    def load(self, sections: Collection[Section] = frozenset(Section), rows: RowPrefilter | None = None) -> Summary:
         loaded = {}
         for section, stored in self.header.sections.items():
             if section in sections:
@@ -183,7 +192,7 @@ class StoredSummary:
                 if checksum(content) != stored.sha256:
                     raise DamagedSummary(f"its section {section} has the wrong checksum")
                 loaded[section] = content
-        return Summary.of(self._source, self._folder, self.header, loaded)
+        return Summary.of(self._source, self._folder, self.header, loaded, rows)
 
 
 class SummaryReader:
@@ -196,12 +205,14 @@ class SummaryReader:
         *,
         period: Period = ALWAYS,
         uses_stored: bool = True,
+        rows: RowPrefilter | None = None,
     ) -> None:
-        """Only calls in `period` are counted."""
+        """Only calls in `period` are counted. A summary may lack the rows that don't pass `rows`."""
         self.counted = defaultdict[str, Positions](Positions)
         """The positions that have been counted, by `layout.day_prefix`: a redelivered record is in a file of the same
         day. With one set for all, a forged summary of an unverified day could claim a verified day's records."""
         self._sections = frozenset(sections)
+        self._rows = rows
         self._reporter = reporter
         self._seconds = range(math.ceil(period.begin.timestamp()), math.ceil(period.end.timestamp()))
         self._uses_stored = uses_stored
@@ -281,7 +292,7 @@ class SummaryReader:
                     sections -= COUNTED
                 elif first not in self._seconds or last not in self._seconds:
                     return None
-            summary = stored.load(sections)
+            summary = stored.load(sections, self._rows)
         except SourceFailed:  # Each further summary could take a timeout. The log files show whether the store is down.
             self._uses_stored = False
             return None
@@ -352,7 +363,7 @@ def by_folder(files: Iterable[TrailFile]) -> Iterable[list[TrailFile]]:
 def day_summaries(source: Source, *log_folders: str) -> dict[str, list[str]]:
     """Lists the day summaries for directories of log files, fullest first. Raises OSError."""
     found = defaultdict[str, list[str]](list)
-    for name in source.names(Span(layout.summary_folder(folder, layout.OF_DAYS)) for folder in log_folders):
+    for name in source.names([Span(layout.summary_folder(folder, layout.OF_DAYS)) for folder in log_folders]):
         if layout.DAY_SUMMARY.fullmatch(base_name(name)):
             found[layout.log_folder_of(name)].insert(0, name)
     return found

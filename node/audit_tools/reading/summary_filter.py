@@ -1,17 +1,16 @@
 """Applies a search's filters to summaries. Their rows name no session, and no event but the last."""
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
-from keycluster.node.audit.summaries.content import EVENT_SECTIONS, Section, Target
+from keycluster.node.audit.summaries.content import EVENT_SECTIONS, RowPrefilter, Section, targets_with
 from keycluster.node.audit_tools.reading.attributes import RESOURCE_NAME
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.filters import caller_named, short_name
-from keycluster.node.audit_tools.reading.query import Query, QueryFilter, fold
+from keycluster.node.audit_tools.reading.query import CHOICES_MAX, Query, QueryFilter, fold
 from keycluster.node.audit_tools.reading.summaries import CountedRow, Summary
 
 _JSON: Final = msgspec.json.Encoder()
@@ -55,7 +54,7 @@ class SummaryFilter:
         )
         self._target = QueryFilter(Query(key=query.key, keys=query.keys, attributes=attributes))
         names = (query.key, *query.keys) if query.key else [text for name, text in attributes if name == RESOURCE_NAME]
-        self._key_endings = [_JSON.encode(short_name(fold(name)))[1:] for name in names]
+        self.key_endings = [_JSON.encode(short_name(fold(name)))[1:] for name in names]
         """JSON strings without their opening quote, in lower case."""
 
     def rows(self, summary: Summary) -> Iterator[CountedRow]:
@@ -64,8 +63,8 @@ class SummaryFilter:
             return
         reads = summary.reads
         rows: Sequence[int] = range(len(reads.calls))
-        if self._key_endings:
-            named = _targets_with(self._key_endings, reads.targets)
+        if self.key_endings:
+            named = targets_with(self.key_endings, reads.targets)
             rows = [row for row, target in enumerate(reads.target) if target in named]
         rows = _passing(summary, rows, reads.kind, self._kind.matches_at_any_time)
         if self.query.caller or self.query.untraced:
@@ -86,12 +85,18 @@ class SummaryFilter:
         return self._names_session or (bool(self.query.sessions) and not is_from_token)
 
 
-def _targets_with(words: Sequence[bytes], targets: Sequence[Target]) -> set[int]:
-    """Returns the indexes of the targets whose JSON has any of the words. A loop takes 2.5 times as long."""
-    lines, found = _JSON.encode_lines(targets).lower(), set[int]()
-    for word in words:
-        found.update(accumulate(before.count(b"\n") for before in lines.split(word)[:-1]))
-    return found
+def prefilter_of(filters: Iterable[SummaryFilter]) -> RowPrefilter | None:
+    """Returns a prefilter that passes the rows of all these filters, or None if one of them has no rare string."""
+    in_targets, anywhere = list[bytes](), list[bytes]()
+    for one in (one for one in filters if Section.READS in one.sections):
+        operations = QueryFilter.of(one.query).operations
+        if one.key_endings:
+            in_targets += one.key_endings
+        elif operations is not None and len(operations) <= CHOICES_MAX:
+            anywhere += (_JSON.encode(title_of(name)).lower() for name in operations)
+        else:
+            return None
+    return RowPrefilter(in_targets, anywhere)
 
 
 def _passing(summary: Summary, rows: Sequence[int], column: list[int], test: Callable[[Event], bool]) -> list[int]:

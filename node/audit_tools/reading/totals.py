@@ -12,7 +12,7 @@ from keycluster.node.audit_tools.reading.events import Event, Identity, SeenEven
 from keycluster.node.audit_tools.reading.files import DATED, Reporter, TrailFile
 from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, QueryFilter, matching_records
 from keycluster.node.audit_tools.reading.summaries import CountedRow, Summary
-from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter, kind_query
+from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter, kind_query, prefilter_of
 from keycluster.node.audit_tools.reading.untraced import UntracedCalls
 
 
@@ -62,8 +62,9 @@ class Totals:
         self._untraced = untraced
         self._account = account
         self._seen = SeenEvents()
+        self.rows = prefilter_of(map(SummaryFilter, (query, *untraced.queries)))
         self.sections = self._filter.sections | {Section.OTHERS}
-        """The sections that `add` needs. `OTHERS` has the records of `CountedCalls`."""
+        """The rows and sections that `add` needs. `OTHERS` has the records of `CountedCalls`."""
         if _uses_minutes(query, interval):
             self.sections = (self.sections - {Section.READS}) | {Section.MINUTES}
 

@@ -79,7 +79,7 @@ class TrailDays:
         """Yields the files of each of the days' directories, with the day's index."""
         places = {one: place for place, day in enumerate(days) for one in self._folders[source].get(day, ())}
         folders, folder, files = iter(places), None, list[TrailFile]()
-        for name in source.names(map(Span, places)):
+        for name in source.names([Span(one) for one in places]):
             while folder is None or not name.startswith(folder):
                 if folder is not None:
                     yield places[folder], files

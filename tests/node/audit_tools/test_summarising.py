@@ -26,8 +26,10 @@ from keycluster.node.audit.summaries import builder
 from keycluster.node.audit.summaries.builder import DAY_S
 from keycluster.node.audit.summaries.content import (
     DamagedSummary,
+    RowPrefilter,
     Section,
     compressed_line,
+    decode_reads,
     decode_summary,
     encode_summary,
 )
@@ -267,6 +269,16 @@ def test_verification_names_a_forged_summary(trail, kind, forgery):
     path = paths(trail, kind)[0]
     path.write_bytes(encode_summary(*FORGERIES[forgery](*decode_summary(path.read_bytes()))))
     assert contradictions(trail) == [path]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "targets"), [(b"", b"", 1), (b"key/1", rb"key\/1", 2), (b'{"keys', b'{\n"keys', 2)]
+)
+def test_other_spellings_of_the_same_json_hide_no_row_from_the_prefilter(trail, old, new, targets):
+    line = gzip.decompress(decode_summary(paths(trail, "files-1")[0].read_bytes())[1][Section.READS])
+    reads = decode_reads(gzip.compress(line.replace(old, new)), RowPrefilter([b'key/1"'], []))
+    assert len(reads.targets) == targets
+    assert sum(n for at, n in zip(reads.target, reads.calls, strict=True) if reads.targets[at].keys[0][-1] == "1") == 5
 
 
 def test_a_summary_that_escapes_verification_by_a_made_up_file_is_not_used(trail):

@@ -1,6 +1,7 @@
 """With summaries, a search has the result of a scan, but opens only the log files whose records it needs."""
 
 import json
+import os
 import random
 import shutil
 from collections import Counter
@@ -163,10 +164,11 @@ def test_the_newest_record_of_files_is_found_without_listing_old_days(merged, ca
     for day in range(1, 20):
         write_files(merged, event(f"2025-11-{day:02}", "Decrypt"))
     summarise(merged)
-    listed, names = [], DirectorySource.names
-    monkeypatch.setattr(DirectorySource, "names", lambda source, spans: listed.extend(spans) or names(source, spans))
+    listed, scandir = [], os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(str(path)) or scandir(path))
     assert printed(capsys, merged, "--key", RARE, "--limit=1", "--json").out
-    assert not [span for span in listed if "/11/01/" in span.prefix]
+    assert listed
+    assert not [path for path in listed if path.endswith("/11/01")]
 
 
 def test_sessions_are_grouped_by_role_and_origin_except_in_the_released_json(merged, capsys):
