@@ -33,7 +33,8 @@ test-all: $(INSTALLED)
 	$(PYTEST) --numprocesses $(WORKERS) --tier quick --tier slow
 
 # Builds the compiled wheel, and runs with it the tests of the compiled modules and a few with real processes.
-COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client $(addprefix tests/node/,api operations system) \
+COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client tests/reports \
+	$(addprefix tests/node/,api operations system) \
 	$(patsubst %,tests/region/test_%.py,aws_tools current every_member fuzz request_servers)
 
 test-compiled: $(INSTALLED)
@@ -65,7 +66,7 @@ FULL_OPTIONS = --no-skips --shard $(SHARD)
 
 test-full: test-programs iam-simulate minio
 	KEYCLUSTER_TESTS=full $(PYTEST) --numprocesses 2 $(FULL_OPTIONS)
-	$(COMPILED_PYTEST) $(FULL_OPTIONS) --tier quick --tier slow tests/node tests/client tests/region
+	$(COMPILED_PYTEST) $(FULL_OPTIONS) --tier quick --tier slow tests/node tests/client tests/reports tests/region
 	KEYCLUSTER_TESTS=full $(COMPILED_PYTEST) $(FULL_OPTIONS) tests/compiled tests/cluster/wire tests/node/api
 	$(PLANTED) --shard $(SHARD)
 	@echo "$(shell git describe --always --dirty) shard $(SHARD) passed $(TEST_OPTIONS)" | tee --append test-full.log

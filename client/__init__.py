@@ -18,10 +18,6 @@ login.py            mutual authentication of client and node
 envelope/           data of any size, in the AWS Encryption SDK's message format
 private_keys.py     KMS keys as `cryptography` private keys
 hsm/                the client for applications' keys in an HSM cluster, and the PKCS #11 library
-impacts/            the effects of destructive steps, for `--dry-run` and the console
-access_reports.py   reports on who can use a key; access_paths.py follows roles for them
-recent_calls.py     a key's recent calls, checked against a new key policy
-last_use.py         the last use of keys and identities
 trail_search.py     searches of the audit trail
 environment.py      the replaceable interface to the network, randomness and the clock
 transport.py        TLS 1.3 over anyio's sockets

@@ -48,7 +48,7 @@ jobs:
       - run: keycluster --version
       - name: Run the tests that need no server code
         id: tests
-        run: python -m pytest --no-skips tests/client --ignore tests/client/hsm --ignore tests/client/test_access_reports.py
+        run: python -m pytest --no-skips tests/client --ignore tests/client/hsm
 
   laptop:
     runs-on: macos-15

@@ -26,13 +26,13 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from keycluster.client import system
-from keycluster.client.impacts import Impact
 from keycluster.console.drafts import Done, Draft
 from keycluster.console.failures import Failure, attempt
 from keycluster.console.formatting import fingerprint
 from keycluster.console.forms import Fields
 from keycluster.console.page import Handler, Page, PageRoute, Section
 from keycluster.console.sessions import Notice
+from keycluster.reports.impacts import Impact
 
 EXPIRED: Final = Failure(410, "The form has expired", "If you had already confirmed it, check whether it took effect.")
 INTERRUPTED: Final = Failure(504, "The request didn't finish", "Check whether it took effect before you repeat it.")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from starlette.responses import Response
 
-from keycluster.client.csv_cells import csv_cell
+from keycluster.reports.csv_cells import csv_cell
 
 
 def csv_response(filename: str, header: Sequence[str], rows: Iterable[Sequence[object]]) -> Response:

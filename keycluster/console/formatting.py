@@ -9,7 +9,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from keycluster.client.command_lines import cli as cli  # noqa: PLC0414
+from keycluster.reports.command_lines import cli as cli  # noqa: PLC0414
 
 UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 MISSING: Final = "\N{EN DASH}"

@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from keycluster.client import errors
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.arn import Arn, resource_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.last_use import if_allowed
 
 ACTIONS_MAX: Final = 20
 KINDS: Final = {"users": "user", "groups": "group", "roles": "role"}

@@ -4,11 +4,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keycluster.client import errors
-from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.operations import KeyMetadata
 from keycluster.console.failures import Failure, attempt_all
 from keycluster.console.page import Page
 from keycluster.console.permissions import Permissions, permissions
+from keycluster.reports.last_use import if_allowed
 
 ALIASES_MAX = 50  # A key's limit.
 KEY_ACTIONS: Final = (

@@ -9,9 +9,9 @@ from typing import Final
 
 import jinja2
 
-from keycluster.client import command_lines
 from keycluster.cluster.wire.arn import Arn, account_of, resource_of
 from keycluster.console import charts, formatting, regions
+from keycluster.reports import command_lines
 
 MEDIA_TYPES: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 

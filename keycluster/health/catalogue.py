@@ -5,10 +5,10 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final
 
-from keycluster.client.command_lines import cli
 from keycluster.health.checks import availability, connections, machines, protection
 from keycluster.health.findings import Finding, Severity, too_old
 from keycluster.health.region import NodeHealth, RegionHealth
+from keycluster.reports.command_lines import cli
 
 
 class Needs(Enum):

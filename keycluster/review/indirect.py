@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from keycluster.client.role_chains import OUTSIDE, Entry, RoleChains
 from keycluster.cluster.policies.principals import EVERYBODY
 from keycluster.cluster.wire.access import DENIED, AccessDecision
+from keycluster.reports.role_chains import OUTSIDE, Entry, RoleChains
 from keycluster.review.permissions import Permissions
 from keycluster.review.principals import Parties
 

@@ -7,14 +7,14 @@ from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Final
 
-from keycluster.client.access_reports import LIMITED_TEXT
-from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Policy
 from keycluster.cluster.policies.conditions import WrittenCondition
 from keycluster.cluster.policies.trust import CLAIMS_OF_NO_SUBJECT, trust_problem
 from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.wire.access import AccessDecision, IdentityDetails
+from keycluster.reports.access_reports import LIMITED_TEXT
+from keycluster.reports.role_chains import OUTSIDE
 from keycluster.review.findings import (
     KINDS,
     NOT_COVERED,

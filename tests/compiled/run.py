@@ -16,7 +16,7 @@ INTERPRETED = "KEYCLUSTER_INTERPRETED"
 """The variable that gives the tests in the copy the path of the interpreted checkout."""
 SHARED = (".git", ".venv", ".sdks", ".released", ".programs")
 LEFT_OUT = ("__pycache__", "build", "wheels", ".*_cache", ".hypothesis")
-FOLDERS = ("tests/compiled", "tests/cluster/wire", "tests/node", "tests/client", "tests/region")
+FOLDERS = ("tests/compiled", "tests/cluster/wire", "tests/node", "tests/client", "tests/reports", "tests/region")
 BUILD_S_MAX = 1_200
 
 

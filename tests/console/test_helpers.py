@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.client.csv_cells import csv_cell
 from keycluster.console import login_limit
 from keycluster.console.charts import LABELS_MAX, column_chart
 from keycluster.console.formatting import cli, url
 from keycluster.console.forms import BadInput, Fields, parse_fields
 from keycluster.console.login import local_path
 from keycluster.console.login_limit import FAILURES_MAX, WINDOW_S, LoginLimit
+from keycluster.reports.csv_cells import csv_cell
 
 
 def test_a_shell_passes_each_word_of_a_command_unchanged():

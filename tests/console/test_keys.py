@@ -7,8 +7,8 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_der_public_key, load_pem_public_key
 
 from keycluster import Tag
-from keycluster.client import last_use
 from keycluster.console.pages import keys
+from keycluster.reports import last_use
 from tests.support.console.commands import checked
 from tests.support.policy_region import allow
 from tests.support.region.delivered_events import delivered

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from keycluster import Credentials, KeyClient
-from keycluster.client import recent_calls as module
 from keycluster.client.endpoints import Endpoints, read_endpoints
+from keycluster.reports import recent_calls as module
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
 from tests.support.region.delivered_events import delivered

@@ -14,7 +14,7 @@ from keycluster.cli.main import main
 from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
 from keycluster.cli.parser import all_commands
 from keycluster.cli.tree import build_parser
-from keycluster.client.impacts import PERMANENT
+from keycluster.reports.impacts import PERMANENT
 from tests.support.policy_region import allow, policy
 from tests.support.region.dev_region import dev_region
 from tests.support.region.shell import Shell

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import pytest
 import trio
 
-from keycluster.client.access_reports import key_access
 from keycluster.client.trail_search import search_trail
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.cluster.wire.trail import LookupEventsRequest
+from keycluster.reports.access_reports import key_access
 from tests.support.region.caller_chains import Chain, Tenants, random_steps
 from tests.support.region.dev_region import dev_region, rounds
 from tests.support.waiting import until

@@ -7,13 +7,13 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from keycluster.client.access_reports import key_access
-from keycluster.client.csv_cells import csv_cell
-from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.schema.iam.attachments import AttachUserPolicy
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException
+from keycluster.reports.access_reports import key_access
+from keycluster.reports.csv_cells import csv_cell
+from keycluster.reports.role_chains import OUTSIDE
 from keycluster.review.findings import Thresholds, csv_rows
 from keycluster.review.report import DAY_S, review_account
 from keycluster.review.snapshot import read_snapshot

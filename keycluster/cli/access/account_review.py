@@ -52,7 +52,7 @@ def _days(text: str) -> int:
 
 
 def _review(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.csv_cells import csv_cell
+    from keycluster.reports.csv_cells import csv_cell
     from keycluster.review.findings import CSV_COLUMNS, Thresholds, csv_rows
     from keycluster.review.report import review_account
     from keycluster.review.snapshot import read_snapshot
@@ -82,8 +82,8 @@ async def _select(review: "AccessReview", name: str, client: "KeyClient") -> "Ac
     """Keeps the principals that `name` stands for. Raises ValidationException if it names none."""
     from msgspec.structs import replace
 
-    from keycluster.client.live_sessions import LiveSessions
-    from keycluster.client.principal_names import resolve_principal
+    from keycluster.reports.live_sessions import LiveSessions
+    from keycluster.reports.principal_names import resolve_principal
 
     [root] = (each.principal for each in review.principals if each.type == "root")
     entries = [each.principal for each in review.principals]

@@ -16,7 +16,7 @@ from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
 from keycluster.cli.parser import RootParser
 
 if TYPE_CHECKING:
-    from keycluster.client.impacts import Impact
+    from keycluster.reports.impacts import Impact
 
 LOOKUP_S_MAX = 3.0
 """The longest delay that the lookups may add to a real run. It may be the response to an incident."""
@@ -91,7 +91,7 @@ def _notes(impact: "Impact", options: argparse.Namespace) -> Iterator[str]:
 
 def _undo_command(impact: "Impact", options: argparse.Namespace) -> str:
     """Adds this command's connection options, so that the undo reaches the same region."""
-    from keycluster.client.command_lines import cli
+    from keycluster.reports.command_lines import cli
 
     given = {name: getattr(options, name, None) for name in ("dir", "endpoints", "region")}
     return impact.undo_command and cli(**given) + impact.undo_command.removeprefix(cli())

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from keycluster.cli.hsm import application_keys, crypto_users, kmip, officer
-from keycluster.client.impacts import PERMANENT, Impact
-from keycluster.client.last_use import unknown
+from keycluster.reports.impacts import PERMANENT, Impact
+from keycluster.reports.last_use import unknown
 
 _LOST: Final = f"{PERMANENT} Only an earlier HSM backup still has what is destroyed."
 _REISSUE: Final = f"{PERMANENT} New ones can be issued."

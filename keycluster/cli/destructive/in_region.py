@@ -19,16 +19,17 @@ from keycluster.cli.common.key_names import key_id_of, store_id_of
 from keycluster.cli.common.listings import all_access_keys, all_organisation_accounts
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.policy_documents import read_document, whose_account
-from keycluster.client import errors, last_use
-from keycluster.client.access_reports import policy_preview, policy_risks
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact, identities, keys, reversible
+from keycluster.client import errors
 from keycluster.client.key_client import KeyClient
-from keycluster.client.last_use import if_allowed
-from keycluster.client.recent_calls import COMMAND_SECONDS
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
 from keycluster.console.policy_risks import condition_warnings, identity_policy_risks, trust_policy_risks
+from keycluster.reports import last_use
+from keycluster.reports.access_reports import policy_preview, policy_risks
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import PERMANENT, Impact, identities, keys, reversible
+from keycluster.reports.last_use import if_allowed
+from keycluster.reports.recent_calls import COMMAND_SECONDS
 
 _Options = argparse.Namespace
 _Lookup = Callable[[KeyClient, _Options], Awaitable[Impact]]

@@ -12,11 +12,11 @@ from keycluster.cli.common.output import CommandFailed, Output, printable, when
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.client.access_paths import AccessPath
-    from keycluster.client.access_reports import PolicyPreview
-    from keycluster.client.recent_calls import RecentCalls
     from keycluster.cluster.wire import access
     from keycluster.cluster.wire.errors import KmsError
+    from keycluster.reports.access_paths import AccessPath
+    from keycluster.reports.access_reports import PolicyPreview
+    from keycluster.reports.recent_calls import RecentCalls
 
 WIDTH: Final = 100
 _INDENT: Final = " " * 15
@@ -43,7 +43,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def show_access(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.access_reports import current_exposures, key_access
+    from keycluster.reports.access_reports import current_exposures, key_access
 
     actions = [name if ":" in name else f"kms:{name}" for name in options.action or ()] or None
     report, name = with_key(
@@ -75,8 +75,8 @@ def show_access(options: argparse.Namespace, output: Output) -> None:
 
 
 def show_preview(options: argparse.Namespace, output: Output, text: str) -> None:
-    from keycluster.client.access_reports import direction, policy_preview, policy_risks
-    from keycluster.client.recent_calls import COMMAND_SECONDS, recent_calls
+    from keycluster.reports.access_reports import direction, policy_preview, policy_risks
+    from keycluster.reports.recent_calls import COMMAND_SECONDS, recent_calls
 
     async def act(client: "KeyClient", key: str) -> "tuple[PolicyPreview, RecentCalls]":
         preview = await policy_preview(client, key, text, progress=_progress("changes"))

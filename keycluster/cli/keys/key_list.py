@@ -99,7 +99,7 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
 
 def _by_use(keys: "list[FoundKey]", options: argparse.Namespace) -> "tuple[list[FoundKey], int]":
     """Returns the selected keys in order, and the number of keys whose last use is unknown."""
-    from keycluster.client.last_use import idle_since, is_selected, sorted_by_use
+    from keycluster.reports.last_use import idle_since, is_selected, sorted_by_use
 
     selected = (key for key in keys if is_selected(key, unused_days=options.unused_days, used_days=options.used_days))
     unknown = sum(idle_since(key) is None for key in keys)

@@ -7,11 +7,6 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from keycluster.client import access_reports
-from keycluster.client.access_paths import AccessPath
-from keycluster.client.impacts import keys as impacts
-from keycluster.client.recent_calls import recent_calls
-from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.authorisation.policy_problems import located, statement_lines
 from keycluster.cluster.wire.access import (
     ALLOWED,
@@ -29,6 +24,11 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import cli, pretty_json, url
 from keycluster.console.key_header import KeyHeader, load_key_header
 from keycluster.console.page import Page, Section
+from keycluster.reports import access_reports
+from keycluster.reports.access_paths import AccessPath
+from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.recent_calls import recent_calls
+from keycluster.reports.role_chains import OUTSIDE
 
 SECTION = Section("Access", "/keys")
 

@@ -12,7 +12,6 @@ import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from keycluster.client.command_lines import command
 from keycluster.client.trail_search import CallerTotal, SearchResult, by_caller, by_role
 from keycluster.cluster.wire.arn import resource_of
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
@@ -23,6 +22,7 @@ from keycluster.console.forms import BadInput, Fields
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.identity_explain import holder_url
 from keycluster.console.trail import PLACE, find_event, node_of, pace, search_for
+from keycluster.reports.command_lines import command
 
 SECTION = Section("Audit", "/audit", icon="audit", order=40)
 SEARCH_SCOPES = ("daily",)

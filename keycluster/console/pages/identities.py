@@ -7,10 +7,6 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from keycluster.client import last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import identities as impacts
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.policies.trust import trust_problem
@@ -32,6 +28,10 @@ from keycluster.console.identities import (
 from keycluster.console.page import Page, Section
 from keycluster.console.permissions import permissions
 from keycluster.console.policy_risks import identity_policy_risks
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import identities as impacts
 
 SECTION = Section("Identities", "/identities", icon="users", order=30)
 

@@ -5,10 +5,6 @@ from functools import partial
 
 from starlette.responses import Response
 
-from keycluster.client import last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import identities as impacts
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
@@ -17,6 +13,10 @@ from keycluster.console.forms import BadInput
 from keycluster.console.identities import Holder
 from keycluster.console.page import Page, Section
 from keycluster.console.permissions import permissions
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import identities as impacts
 
 SECTION = Section("Credentials", "/identities")
 

@@ -2,7 +2,6 @@
 
 from starlette.responses import Response
 
-from keycluster.client.command_lines import command
 from keycluster.cluster.wire.access import ConditionKeyValues, SimulateAccessResponse, Statement
 from keycluster.cluster.wire.arn import resource_of
 from keycluster.console.failures import Outcome, attempt
@@ -10,6 +9,7 @@ from keycluster.console.formatting import url
 from keycluster.console.forms import Fields
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.reports.command_lines import command
 
 SECTION = Section("Explain", "/identities")
 

@@ -6,10 +6,7 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client import errors, last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import identities as impacts
+from keycluster.client import errors
 from keycluster.cluster.policies import PolicyKind
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -22,6 +19,10 @@ from keycluster.console.page import Page, Section
 from keycluster.console.pages.identities import show
 from keycluster.console.permissions import permissions
 from keycluster.console.policy_risks import condition_warnings, identity_policy_risks
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import identities as impacts
 
 SECTION = Section("Policies", "/identities")
 

@@ -6,10 +6,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client import last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import keys as impacts
 from keycluster.cluster.wire.operations import Tag
 from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.console.changes import Change, change
@@ -20,6 +16,10 @@ from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.keys import MANAGERS, ORIGINS, USAGES
 from keycluster.console.trail import search_for
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import keys as impacts
 
 SECTION = Section("Key", "/keys")
 

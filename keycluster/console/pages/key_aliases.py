@@ -4,10 +4,6 @@ from functools import partial
 
 from starlette.responses import Response
 
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import keys as impacts
-from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.arn import Arn
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -18,6 +14,10 @@ from keycluster.console.key_header import ALIASES_MAX, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.key import overview
 from keycluster.console.pages.keys import alias_name
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.last_use import if_allowed
 
 SECTION = Section("Aliases", "/keys")
 

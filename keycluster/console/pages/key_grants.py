@@ -6,9 +6,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import keys as impacts
 from keycluster.cluster.wire.operations import GrantConstraints
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -20,6 +17,9 @@ from keycluster.console.identities import iam_arn, outside_risks
 from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import keys as impacts
 
 SECTION = Section("Grants", "/keys")
 

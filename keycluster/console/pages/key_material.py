@@ -7,10 +7,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client import last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact
-from keycluster.client.impacts import keys as impacts
 from keycluster.client.key_material import BadMaterial, import_material, material_of, public_key_pem
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.console.changes import Change, change
@@ -20,6 +16,10 @@ from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import PERMANENT, Impact
+from keycluster.reports.impacts import keys as impacts
 
 SECTION = Section("Key material", "/keys")
 

@@ -5,9 +5,6 @@ from functools import partial
 
 from starlette.responses import Response
 
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.operations import Tag
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -15,6 +12,9 @@ from keycluster.console.formatting import pretty_json, url
 from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.last_use import if_allowed
 
 SECTION = Section("Replicas", "/keys")
 

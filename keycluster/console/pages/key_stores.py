@@ -6,10 +6,6 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
-from keycluster.client.impacts import keys as impacts
-from keycluster.client.last_use import if_allowed
 from keycluster.cluster.wire.hsm_clusters import HsmHealth
 from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
 from keycluster.console.changes import Change, change
@@ -18,6 +14,10 @@ from keycluster.console.failures import attempt, attempt_all
 from keycluster.console.formatting import url
 from keycluster.console.page import Page, Section
 from keycluster.console.permissions import permissions
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.last_use import if_allowed
 
 SECTION = Section("Custom key stores", "/key-stores", icon="store", order=60)
 

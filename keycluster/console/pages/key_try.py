@@ -8,7 +8,6 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
-from keycluster.client.command_lines import command
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.console.failures import Outcome, attempt
 from keycluster.console.forms import BadInput
@@ -16,6 +15,7 @@ from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
 from keycluster.console.permissions import permissions
+from keycluster.reports.command_lines import command
 
 SECTION = Section("Try", "/keys")
 

@@ -6,9 +6,7 @@ from typing import Any, Final
 import trio
 from starlette.responses import Response
 
-from keycluster.client import errors, last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import Impact
+from keycluster.client import errors
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.access import KEY_STATES, FoundKey
 from keycluster.cluster.wire.arn import Arn
@@ -21,6 +19,9 @@ from keycluster.console.forms import BadInput, Fields
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
 from keycluster.console.permissions import permissions
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import Impact
 
 SECTION = Section("Keys", "/keys", icon="key", order=20)
 

@@ -7,12 +7,12 @@ from typing import Final, cast
 import trio
 from starlette.responses import Response
 
-from keycluster.client.principal_names import selector
 from keycluster.console.csv_export import csv_response
 from keycluster.console.formatting import cli, url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
 from keycluster.console.review_jobs import ReviewJobs
+from keycluster.reports.principal_names import selector
 from keycluster.review.findings import CSV_COLUMNS, KINDS, AccessReview, csv_rows, described
 
 SECTION = Section("Access review", "/review", icon="shield", order=35)

@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from keycluster.client.command_lines import cli
 from keycluster.health.findings import Finding, Severity, counted
 from keycluster.health.limits import LAG_ENTRIES_MAX
 from keycluster.health.region import NodeHealth, RegionHealth
+from keycluster.reports.command_lines import cli
 
 UNSEAL: Final = (
     "Make a seal available, such as the Tang server, or enter the passphrase. A sealed node keeps trying, and "

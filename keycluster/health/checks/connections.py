@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
-from keycluster.client.command_lines import cli
 from keycluster.health.findings import Finding, Severity, duration
 from keycluster.health.limits import CA_FILE_S_MIN, CERTIFICATE_S_MIN, LINK_LAG_S_MAX
 from keycluster.health.region import AddressTest, CaFile, RegionHealth
+from keycluster.reports.command_lines import cli
 
 RENEW: Final = "Renew the files in [aws] certificate and private_key. The node reloads them within seconds."
 BALANCE: Final = "Put a load balancer or a DNS name in front of all nodes, and set it as the public address."

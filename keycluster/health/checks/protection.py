@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from keycluster.client.command_lines import cli
 from keycluster.cluster.wire.admin import BackupStatus, KeyStoreProtection, NodeStatusResponse
 from keycluster.health.findings import Finding, Severity, counted, duration, too_old
 from keycluster.health.limits import AUDIT_DELAY_S_MAX, BACKUP_AGE_S_MAX, UNARCHIVED_S_MAX, UNSIGNED_S_MAX
 from keycluster.health.region import RegionHealth, age_s
+from keycluster.reports.command_lines import cli
 
 
 def theft(region: RegionHealth) -> Iterator[Finding]:

@@ -17,8 +17,8 @@ import psutil
 import pytest
 import trio
 
-from keycluster.client.recent_calls import COMMAND_SECONDS, recent_calls
 from keycluster.node.audit.summaries.builder import DAY_S
+from keycluster.reports.recent_calls import COMMAND_SECONDS, recent_calls
 from tests.support.integrations.minio import minio_server, use_variables
 from tests.support.region.archived_region import FIRST, ArchivedRegion
 from tests.support.region.company_trail import (

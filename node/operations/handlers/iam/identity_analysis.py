@@ -1,6 +1,6 @@
 """The handlers of `GetRoleAccess` and `GetIdentityAccess`: who can assume roles, and who can change identities.
 
-`client/access_paths.py` joins their results into paths to a key. Only the caller's own account is read.
+`keycluster/reports/access_paths.py` joins their results into paths to a key. Only the caller's own account is read.
 """
 
 from collections.abc import Callable, Sequence

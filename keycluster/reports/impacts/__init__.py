@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from keycluster.client.last_use import RECENT_DAYS, LastUse
+from keycluster.reports.last_use import RECENT_DAYS, LastUse
 
 PERMANENT = "This can't be undone."
 NO_CHANGE = "Nothing, because this changes nothing."

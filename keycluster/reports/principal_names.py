@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keycluster.client.key_client import KeyClient
-from keycluster.client.live_sessions import WEB_IDENTITY, LiveSessions
 from keycluster.cluster.wire.arn import account_of, resource_of
 from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityException, ValidationException
+from keycluster.reports.live_sessions import WEB_IDENTITY, LiveSessions
 
 NAMED_MAX: Final = 5
 _ACCESS_KEY: Final = re.compile(r"AKIA[A-Z0-9]{12,124}")

@@ -4,13 +4,13 @@ from collections import Counter
 
 import pytest
 
-from keycluster.client.access_reports import current_exposures, direction, key_access, policy_preview, policy_risks
 from keycluster.cluster.authorisation.analysis.candidates import UNKNOWN_ACCOUNT
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
 from keycluster.cluster.schema.iam.services import RegisterService
 from keycluster.cluster.schema.iam.sessions import RevokeRoleSessions
 from keycluster.cluster.wire.errors import ValidationException
+from keycluster.reports.access_reports import current_exposures, direction, key_access, policy_preview, policy_risks
 from keycluster.review.findings import Thresholds
 from keycluster.review.report import review_account
 from keycluster.review.snapshot import read_snapshot
@@ -112,7 +112,7 @@ def test_pages_of_any_size_give_the_same_report(monkeypatch):
     whole = RegionClient(world.region).run(key_access, world.key)
     assert whole.paths
     monkeypatch.setattr("keycluster.cluster.authorisation.analysis.pages.PAGE_STEPS", 0)
-    monkeypatch.setattr("keycluster.client.access_paths.ROLES_PER_REQUEST_MAX", 1)
+    monkeypatch.setattr("keycluster.reports.access_paths.ROLES_PER_REQUEST_MAX", 1)
     paged = RegionClient(world.region).run(key_access, world.key)
     assert [(path.principal, path.access, len(path.steps)) for path in sorted(paged.paths, key=repr)] == [
         (path.principal, path.access, len(path.steps)) for path in sorted(whole.paths, key=repr)

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from typing import Final, Self
 
 from keycluster.client.key_client import KeyClient
-from keycluster.client.role_chains import Entry
 from keycluster.cluster.wire.access import CONDITIONAL, AccessDecision, RoleSession
 from keycluster.cluster.wire.arn import Arn, account_of
 from keycluster.cluster.wire.errors import (
@@ -14,6 +13,7 @@ from keycluster.cluster.wire.errors import (
     UnknownOperationException,
     UnsupportedOperationException,
 )
+from keycluster.reports.role_chains import Entry
 
 WEB_IDENTITY: Final = "web-identity/"
 """Precedes the issuer and subject in the entry for an identity token's holder."""

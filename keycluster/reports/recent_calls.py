@@ -21,7 +21,6 @@ from typing import Any, Final
 import anyio
 from msgspec.structs import replace
 
-from keycluster.client.access_reports import direction
 from keycluster.client.key_client import KeyClient
 from keycluster.client.trail_search import search_trail
 from keycluster.cluster.wire import access
@@ -30,6 +29,7 @@ from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import KmsError, MalformedPolicyDocumentException, UnsupportedOperationException
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 from keycluster.cluster.wire.trail import CallerEvents, LookupAttribute, LookupEventsRequest, TrailEvent
+from keycluster.reports.access_reports import direction
 
 DAYS: Final = 30
 SECONDS_DEFAULT: Final = 20.0

@@ -5,11 +5,12 @@
 
 from typing import Any
 
-from keycluster.client import errors, last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact, restoring, reversible
+from keycluster.client import errors
 from keycluster.client.key_client import KeyClient
-from keycluster.client.last_use import LastUse, if_allowed
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import PERMANENT, Impact, restoring, reversible
+from keycluster.reports.last_use import LastUse, if_allowed
 
 _LOSES_DENY = "A Deny in it stops applying too."
 

@@ -7,8 +7,6 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from keycluster.client.key_client import KeyClient
-from keycluster.client.live_sessions import LiveSessions
-from keycluster.client.role_chains import Entry, FirstStep, RoleChains
 from keycluster.cluster.wire.access import (
     ASSUME_ROLE,
     CONDITIONAL,
@@ -19,6 +17,8 @@ from keycluster.cluster.wire.access import (
 )
 from keycluster.cluster.wire.errors import AccessDeniedException, UnknownOperationException
 from keycluster.cluster.wire.shape import Shape
+from keycluster.reports.live_sessions import LiveSessions
+from keycluster.reports.role_chains import Entry, FirstStep, RoleChains
 
 _UNCHECKED: Final = "who can assume roles or change identities"
 

@@ -10,16 +10,16 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from keycluster.client.access_paths import AccessPath, RoleGraph, extend
 from keycluster.client.key_client import KeyClient
-from keycluster.client.live_sessions import LiveSessions
-from keycluster.client.principal_names import Selection, resolve_principal
-from keycluster.client.role_chains import OUTSIDE
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
 from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.shape import Shape
+from keycluster.reports.access_paths import AccessPath, RoleGraph, extend
+from keycluster.reports.live_sessions import LiveSessions
+from keycluster.reports.principal_names import Selection, resolve_principal
+from keycluster.reports.role_chains import OUTSIDE
 
 LIMITED_TEXT: Final = "The organisation or identities that a condition names"
 _RANKS: Final = {DENIED: 0, CONDITIONAL: 1, ALLOWED: 2}

@@ -3,14 +3,15 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from keycluster.client import errors, last_use
-from keycluster.client.command_lines import command
-from keycluster.client.impacts import PERMANENT, Impact, restoring, reversible
+from keycluster.client import errors
 from keycluster.client.key_client import KeyClient
-from keycluster.client.last_use import if_allowed
-from keycluster.client.recent_calls import SECONDS_DEFAULT, RecentCalls, calls_after_alias_move
 from keycluster.cluster.wire.access import DENIED
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
+from keycluster.reports import last_use
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import PERMANENT, Impact, restoring, reversible
+from keycluster.reports.last_use import if_allowed
+from keycluster.reports.recent_calls import SECONDS_DEFAULT, RecentCalls, calls_after_alias_move
 
 CALLERS_SHOWN_MAX: Final = 20
 
