@@ -13,8 +13,7 @@ Consensus is a separate stack, without I/O:
 
     raft
     leases, cluster_time
-    replica               one member: Raft, leases and acknowledgements together
-    pending               proposals and reads that wait for other nodes
+    consensus             one member: Raft, leases and acknowledgements together
 
 `store` holds the two databases: the log and the applied state. `dialling` resolves names for nodes and clients.
 """

@@ -538,7 +538,7 @@ PORTABLE_ROLE_RESPONSES: Final = Feature(
 DIGEST_MAJORITY: Final = Feature(
     since=5,
     summary="If members' states differ, a majority of the voters decides which member stops.",
-    details="the peer messages 22 and 23 (`cluster/divergence.py`)",
+    details="the peer messages 22 and 23 (`cluster/consensus/divergence.py`)",
     fix="a majority's decision on which node is damaged",
 )
 REQUIRED_SESSION_TERMS: Final = Feature(

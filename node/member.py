@@ -14,10 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.environment import Environment, ServeLimits
-from keycluster.cluster.leases.messages import LeaseAsk
-from keycluster.cluster.leases.successor import best_successor
-from keycluster.cluster.peer_messages import (
+from keycluster.cluster.consensus.peer_messages import (
     DomainKeysAnswer,
     DomainKeysAsk,
     Forward,
@@ -27,11 +24,14 @@ from keycluster.cluster.peer_messages import (
     ReplicaMessage,
     RoomLeft,
 )
+from keycluster.cluster.consensus.replica import Replica, ReplicaConfig
+from keycluster.cluster.environment import Environment, ServeLimits
+from keycluster.cluster.leases.messages import LeaseAsk
+from keycluster.cluster.leases.successor import best_successor
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.raft.messages import Entry
-from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.schema.commands import Outcome, stamp
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.records import load_region, region_version

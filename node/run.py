@@ -15,14 +15,14 @@ from pathlib import Path
 import structlog
 import trio
 
+from keycluster.cluster.consensus.replica import StateDiverged
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import NodeCondition, NodeWarning, RequestServerStatus
-from keycluster.cluster.witness import RolledBack
 from keycluster.node.archive.archiver import Archiver
 from keycluster.node.archive.rollback import RollbackGuard
 from keycluster.node.archive.segment_writer import LogSource

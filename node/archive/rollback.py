@@ -20,9 +20,9 @@ import structlog
 import trio
 
 from keycluster.cluster import features
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import ObjectStoreFailed
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.region.archive import ArchiveRecord
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.records import region_version

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from keycluster.cluster import features
-from keycluster.cluster.peer_messages import RoomLeft
+from keycluster.cluster.consensus.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
 from keycluster.node.concurrency.actors import next_look

@@ -12,7 +12,7 @@ A node is idle if it has had no client request for a while, it may serve, and it
 from collections.abc import Callable
 from typing import Final
 
-from keycluster.cluster.replica import Replica
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.types import SECOND, Instant
 
 RESTS_AFTER_NS: Final = 2 * SECOND

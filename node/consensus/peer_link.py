@@ -7,7 +7,7 @@ A stream begins with a `Hello` from each end. It names the region and the node, 
 sender knows the other end to have acknowledged. A member whose disk was rolled back thus detects it before sending that
 peer any message.
 
-All later frames are a 32-bit length and a msgpack array of messages (`cluster/peer_messages.py`). The native API uses
+All later frames are a 32-bit length and a msgpack array of messages (`cluster/consensus/peer_messages.py`). The native API uses
 the same framing.
 """
 
@@ -16,8 +16,8 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.consensus.peer_messages import PeerMessage, PeerMessageMalformed, array_of, decode_peer_messages
 from keycluster.cluster.environment import ByteStream
-from keycluster.cluster.peer_messages import PeerMessage, PeerMessageMalformed, array_of, decode_peer_messages
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import Versions, encode
 from keycluster.node.config import NodeConfig

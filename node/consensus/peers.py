@@ -28,6 +28,7 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.consensus.peer_messages import Introduced, Introduction, PeerMessage, encode_peer_message
 from keycluster.cluster.environment import (
     DEFAULT_LIMITS,
     AddressReport,
@@ -42,7 +43,6 @@ from keycluster.cluster.environment import (
     each_of,
     present,
 )
-from keycluster.cluster.peer_messages import Introduced, Introduction, PeerMessage, encode_peer_message
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN, Versions
 from keycluster.node.consensus.peer_link import (

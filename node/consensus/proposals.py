@@ -21,14 +21,14 @@ import trio
 
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.cluster_time import NoClusterTime
+from keycluster.cluster.consensus.peer_messages import Forward, ForwardReply
+from keycluster.cluster.consensus.pending import PendingProposals, PendingReads
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.environment import Clock, Entropy
 from keycluster.cluster.leases.successor import best_successor
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.peer_messages import Forward, ForwardReply
-from keycluster.cluster.pending import PendingProposals, PendingReads
 from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull, RaftError
 from keycluster.cluster.raft.messages import Entry
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.commands import Outcome, caller_of
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.state_machine.voiding import VOID

@@ -7,7 +7,7 @@ snapshot is created:
 - The log loop writes entries, term and vote. The replica holds back messages that depend on them until they are
   durable.
 - The apply loop applies committed entries to the key state, and installs snapshots. It pauses while the members vote on
-  a command (`cluster/apply_voting.py`).
+  a command (`cluster/consensus/apply_voting.py`).
 - The snapshot loop creates snapshots, and reads and writes their chunks (`snapshot_files.py`).
 - The tidy loop compacts the log, scrubs the stores (`scrubber.py`), and erases snapshots that are no longer needed.
 
@@ -28,12 +28,12 @@ import structlog
 import trio
 
 from keycluster.cluster import features
+from keycluster.cluster.consensus.group_commit import LogWrite, merge_writes
+from keycluster.cluster.consensus.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.replica import NO_STAMP, Replica, ReplicaPersist
 from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.failures import describe_bug
-from keycluster.cluster.group_commit import LogWrite, merge_writes
-from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta, decode_version
-from keycluster.cluster.replica import NO_STAMP, Replica, ReplicaPersist
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.archive import load_archive

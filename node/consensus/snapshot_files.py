@@ -9,11 +9,11 @@ from typing import Final
 
 import structlog
 
+from keycluster.cluster.consensus.replica import Replica, ReplicaReady
 from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
-from keycluster.cluster.replica import Replica, ReplicaReady
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
 from keycluster.node.concurrency.actors import Mailbox

@@ -18,12 +18,12 @@ import structlog
 import trio
 
 from keycluster.cluster.command_failure import CommandFailed, reason
+from keycluster.cluster.consensus.replica import StateDiverged
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.environment import Bucket, Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
-from keycluster.cluster.witness import RolledBack
 from keycluster.node.api import IS_COMPILED
 from keycluster.node.concurrency.actors import describe
 from keycluster.node.config import NodeConfig, load_config

@@ -18,11 +18,11 @@ from typing import Protocol
 import structlog
 import trio
 
+from keycluster.cluster.consensus.membership import LEAVING, wanted_voters
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.leases.successor import members_heard_lately
-from keycluster.cluster.membership import LEAVING, wanted_voters
 from keycluster.cluster.raft.errors import RaftError
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRecord, load_members
 from keycluster.cluster.schema.region.records import load_region

@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
-from keycluster.cluster.peer_messages import Forward
+from keycluster.cluster.consensus.peer_messages import Forward
 from keycluster.cluster.schema.commands import encode_command, region_caller
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, UpdateMemberAddresses, load_member

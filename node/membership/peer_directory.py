@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from keycluster.cluster.peer_messages import Introduced, Introduction
+from keycluster.cluster.consensus.peer_messages import Introduced, Introduction
 from keycluster.cluster.schema.region.members import MemberState, load_forgotten, load_member, load_members
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.store.state import StateView

@@ -11,7 +11,7 @@ more AZs).
 from collections import Counter
 from collections.abc import Collection, Mapping, Set
 
-from keycluster.cluster.membership import LEAVING, is_spread, wanted_voters
+from keycluster.cluster.consensus.membership import LEAVING, is_spread, wanted_voters
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.region.members import MemberRecord, MemberRole
 from keycluster.cluster.types import NodeId

@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 import structlog
 import trio
 
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.errors import RaftError
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView

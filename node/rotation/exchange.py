@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.consensus.peer_messages import DomainKeysAnswer, DomainKeysAsk, PeerMessage
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, WrapError, WrapKeyPair
-from keycluster.cluster.peer_messages import DomainKeysAnswer, DomainKeysAsk, PeerMessage
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.members import MemberState, load_member
 from keycluster.cluster.schema.region.records import load_region

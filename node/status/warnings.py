@@ -3,9 +3,9 @@
 from typing import Final
 
 from keycluster.cluster import features
-from keycluster.cluster.apply_voting import SPLIT_WAIT_NS
 from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX, ClockVerdict
-from keycluster.cluster.replica import Replica
+from keycluster.cluster.consensus.apply_voting import SPLIT_WAIT_NS
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.schema.keys.records import parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
 from keycluster.cluster.schema.limits import DAY

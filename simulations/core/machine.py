@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Final
 
-from keycluster.cluster.replica import Replica, ReplicaPersist
+from keycluster.cluster.consensus.replica import Replica, ReplicaPersist
 from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, LogIndex, NodeId, Term, WallTime
 from keycluster.simulations.core.replica_process import Disk, ReplicaProcess
 from keycluster.simulations.core.server import SimRequestServer

@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from keycluster.cluster.group_commit import LogWrite
+from keycluster.cluster.consensus.group_commit import LogWrite
+from keycluster.cluster.consensus.replica import Replica, ReplicaConfig, Stamp
+from keycluster.cluster.consensus.witness import Acknowledged
 from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.messages import Entry, HardState, SnapshotMeta, entry_bytes
 from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
-from keycluster.cluster.replica import Replica, ReplicaConfig, Stamp
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 from keycluster.cluster.versions import FIRST
-from keycluster.cluster.witness import Acknowledged
 from keycluster.simulations.core.state import AppliedState
 
 DIGESTS_KEPT: Final = 512  # More than the entries by which a leader's response can lag behind the applied index.

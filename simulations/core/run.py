@@ -15,10 +15,10 @@ from contextlib import contextmanager
 from typing import Final
 
 from keycluster.cluster import marks
+from keycluster.cluster.consensus.replica import StateDiverged
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.witness import RolledBack
 from keycluster.simulations.core.checks.calm import require_success
 from keycluster.simulations.core.checks.contract import DIVERGED
 from keycluster.simulations.core.checks.electable import memberships_on

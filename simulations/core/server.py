@@ -1,7 +1,7 @@
 """A node's request handling on top of its replica, modelled on `node/consensus/proposals.py` and
 `node/api/dispatch.py`.
 
-The product's own code (`cluster/pending.py`) decides which requests wait, and for how long.
+The product's own code (`cluster/consensus/pending.py`) decides which requests wait, and for how long.
 
 - A write is proposed if the node is the leader, and acknowledged once it is applied and L5 allows it. Proposals from an
   earlier leadership of this node fail, and the client retries them with the same number.
@@ -18,8 +18,8 @@ from typing import Final, Protocol
 import msgspec
 
 from keycluster.cluster.cluster_time import NoClusterTime
+from keycluster.cluster.consensus.pending import PendingProposals, PendingReads
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.pending import PendingProposals, PendingReads
 from keycluster.cluster.raft.errors import NotLeader, ProposalsFull, RaftError
 from keycluster.cluster.raft.messages import ENTRY_BYTES_OVERHEAD, Entry
 from keycluster.cluster.raft.ready import ReadAnswer, ReadState

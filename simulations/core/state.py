@@ -10,6 +10,7 @@ import hashlib
 import struct
 from typing import Final
 
+from keycluster.cluster.consensus.replica import NO_STAMP
 from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.messages import (
     COMMAND,
@@ -19,7 +20,6 @@ from keycluster.cluster.raft.messages import (
     SnapshotMeta,
     decode_membership_entry,
 )
-from keycluster.cluster.replica import NO_STAMP
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term
 
 STAMP_BYTES: Final = 16

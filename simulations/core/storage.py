@@ -8,10 +8,10 @@ earlier writes and batches.
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-from keycluster.cluster.group_commit import merge_writes
+from keycluster.cluster.consensus.group_commit import merge_writes
+from keycluster.cluster.consensus.replica import ReplicaPersist, ReplicaReady
 from keycluster.cluster.raft.messages import Entry, SnapshotMeta, entry_bytes
 from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
-from keycluster.cluster.replica import ReplicaPersist, ReplicaReady
 from keycluster.cluster.types import MILLISECOND, Instant, LogIndex, NodeId
 from keycluster.simulations.core.checks.contract import Contract
 from keycluster.simulations.core.checks.electable import require_unelectable

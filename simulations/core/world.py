@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final
 
+from keycluster.cluster.consensus.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.replica import NOTHING_TO_DO, ReplicaConfig, ReplicaReady
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.invariant import require
 from keycluster.cluster.leases.messages import LeaseAnswer
-from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.messages import AppendReply, Entry, Membership, VoteReply, VoteRequest
 from keycluster.cluster.raft.ready import ReadAnswer
-from keycluster.cluster.replica import NOTHING_TO_DO, ReplicaConfig, ReplicaReady
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex, NodeId, Term
-from keycluster.cluster.witness import RolledBack
 from keycluster.simulations import moments
 from keycluster.simulations.core.checks import votes
 from keycluster.simulations.core.checks.contract import Contract

@@ -19,16 +19,16 @@ from typing import Protocol
 
 import trio
 
+from keycluster.cluster.consensus.replica import StateDiverged
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.messages import Entry
-from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.errors import StoreDamaged, StoreError, StoreFailed
 from keycluster.cluster.store.log import FILE_NAME as LOG_NAME
 from keycluster.cluster.store.state import FILE_NAME as STATE_NAME
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.witness import RolledBack
 from keycluster.node.concurrency.actors import describe
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import RejectedByPeer

@@ -24,8 +24,8 @@ from keycluster import KeyClient, errors
 from keycluster.client.endpoints import read_endpoints
 from keycluster.client.login import log_in
 from keycluster.client.transport import SecureStream, StreamBroken, client_context
+from keycluster.cluster.consensus.peer_messages import Forward, encode_peer_message
 from keycluster.cluster.environment import ByteStream, DialError
-from keycluster.cluster.peer_messages import Forward, encode_peer_message
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, VoteRequest
 from keycluster.cluster.schema.commands import encode_command, region_caller
 from keycluster.cluster.schema.region.clock import ConfirmTime

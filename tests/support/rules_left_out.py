@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.leases import holder
 from keycluster.cluster.leases.grantor import LeaseGrantor
 from keycluster.cluster.leases.holder import LeaseHolder
@@ -19,7 +20,6 @@ from keycluster.cluster.leases.messages import AppliedReport, LeaseAnswer, Lease
 from keycluster.cluster.leases.removal import leaving
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.state import RaftState
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, NodeId, Term
 
 Patches = Callable[[], dict[tuple[type | object, str], object]]

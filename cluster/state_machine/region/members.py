@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.membership import placement_allows, wanted_voters
+from keycluster.cluster.consensus.membership import placement_allows, wanted_voters
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.records import SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.members import (

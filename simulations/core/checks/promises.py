@@ -12,8 +12,8 @@ exhaust a real node's memory if a member stayed slow.
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from keycluster.cluster.consensus.peer_messages import ReplicaMessage
 from keycluster.cluster.leases.messages import LeaseAnswer
-from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     AppendReply,

@@ -13,11 +13,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sized
 from typing import Final
 
-from keycluster.cluster.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.replica import ReplicaConfig
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.raft.progress import REPLICATE
-from keycluster.cluster.replica import ReplicaConfig
 from keycluster.cluster.types import MILLISECOND, SECOND, NodeId
 from keycluster.simulations.core.checks.findings import Violation, demand
 from keycluster.simulations.core.faults import changes

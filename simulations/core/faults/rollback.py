@@ -1,6 +1,6 @@
 """Restarts nodes on an old copy of their disk.
 
-Only peers can detect this (`cluster/witness.py`), so a copy is swapped in only if a running peer knows of an
+Only peers can detect this (`cluster/consensus/witness.py`), so a copy is swapped in only if a running peer knows of an
 acknowledgement that the copy lacks. The node must then detect the rollback before it does anything else. It stays down
 until it gets its newest disk back, or is removed and replaced.
 """
@@ -9,8 +9,8 @@ import random
 from collections.abc import Callable
 from functools import partial
 
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.types import MILLISECOND, NodeId
-from keycluster.cluster.witness import RolledBack
 from keycluster.simulations.core.checks.findings import demand
 from keycluster.simulations.core.faults import changes
 from keycluster.simulations.core.machine import Machine

@@ -1,7 +1,7 @@
 """Checks that a node on an old copy of its disk neither votes nor serves once a peer has reported its lost
 acknowledgements.
 
-Only peers know of those, and they report them first on each connection (`cluster/witness.py`). When such a node starts,
+Only peers know of those, and they report them first on each connection (`cluster/consensus/witness.py`). When such a node starts,
 this checker notes which running nodes know of more than its disk has. The protection has failed if the node then serves
 under a lease from one of them, votes for one of them, or becomes leader. It may serve under other nodes' leases, since
 they can't have warned it. For that reason a disk is rolled back only if no committed entry is lost with it
@@ -11,8 +11,8 @@ they can't have warned it. For that reason a disk is rolled back only if no comm
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from keycluster.cluster.consensus.witness import Acknowledged
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.witness import Acknowledged
 from keycluster.simulations.region.node import ExpectedExit, SimNode
 
 

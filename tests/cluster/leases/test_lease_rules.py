@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 import pytest
 
+from keycluster.cluster.consensus.replica import Replica, ReplicaConfig
 from keycluster.cluster.invariant import InvariantBroken, require
 from keycluster.cluster.leases.messages import LeaseAnswer, LeaseAsk, SettledNotice
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.types import MILLISECOND, SECOND, LogIndex, NodeId
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.world import World

@@ -6,8 +6,8 @@ from typing import cast
 import trio
 import trio.testing
 
+from keycluster.cluster.consensus.peer_messages import RoomLeft
 from keycluster.cluster.environment import Disk
-from keycluster.cluster.peer_messages import RoomLeft
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
 from keycluster.node.consensus.disk_space import FLOOR_BYTES, MEASURE_EVERY_S, DiskSpaceMonitor

@@ -1,11 +1,11 @@
-"""Which member stops if states differ (`cluster/divergence.py`), with whole nodes in a simulated region."""
+"""Which member stops if states differ (`cluster/consensus/divergence.py`), with whole nodes in a simulated region."""
 
 from dataclasses import replace
 
 import pytest
 import trio
 
-from keycluster.cluster.divergence import MAJORITY_WAIT_NS
+from keycluster.cluster.consensus.divergence import MAJORITY_WAIT_NS
 from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import FIRST, Versions

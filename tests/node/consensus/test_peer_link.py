@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keycluster.cluster.consensus.peer_messages import Forward, ForwardReply, PeerMessage, encode_peer_message
 from keycluster.cluster.leases.messages import AppliedReport
-from keycluster.cluster.peer_messages import Forward, ForwardReply, PeerMessage, encode_peer_message
 from keycluster.cluster.raft.messages import AppendEntries, Entry, EntryKind
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.types import LogIndex, NodeId, Term

@@ -7,14 +7,20 @@ import pytest
 import trio
 import trio.testing
 
+from keycluster.cluster.consensus.peer_messages import (
+    Forward,
+    Introduced,
+    Introduction,
+    PeerMessage,
+    encode_peer_message,
+)
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.leases.messages import AppliedReport
-from keycluster.cluster.peer_messages import Forward, Introduced, Introduction, PeerMessage, encode_peer_message
 from keycluster.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import FIRST, KNOWN, Versions
-from keycluster.cluster.witness import RolledBack
 from keycluster.node.consensus import peers as module
 from keycluster.node.consensus.peer_link import (
     LENGTH_BYTES,

@@ -9,12 +9,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from keycluster.cluster.cluster_time import NoClusterTime
+from keycluster.cluster.consensus.peer_messages import Forward, ForwardReply
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.environment import Clock
-from keycluster.cluster.peer_messages import Forward, ForwardReply
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull
 from keycluster.cluster.raft.messages import Entry, EntryKind
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, encode_command
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion, UpdateKeyDescription
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState

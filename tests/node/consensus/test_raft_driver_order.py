@@ -10,13 +10,13 @@ import pytest
 import trio
 import trio.testing
 
+from keycluster.cluster.consensus.replica import Replica, ReplicaPersist, ReplicaReady
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.raft.decisions import DecisionIndex
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, SnapshotMeta
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
-from keycluster.cluster.replica import Replica, ReplicaPersist, ReplicaReady
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.store.transaction import StateTx

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.cluster.consensus.peer_messages import Introduced, Introduction
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.peer_messages import Introduced, Introduction
 from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId

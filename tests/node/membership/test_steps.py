@@ -9,7 +9,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from keycluster.cluster.membership import is_spread
+from keycluster.cluster.consensus.membership import is_spread
 from keycluster.cluster.raft.membership import first_step
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, MemberState

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from keycluster.cluster.consensus.peer_messages import DomainKeysAsk
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.crypto.token import TokenInvalid, generation_of, open_backing_key
-from keycluster.cluster.peer_messages import DomainKeysAsk
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.audit.digests import CreateDigestKey
 from keycluster.cluster.schema.records import Record, Table

@@ -5,12 +5,12 @@ from functools import partial
 
 import pytest
 
+from keycluster.cluster.consensus.replica import Replica, StateDiverged
+from keycluster.cluster.consensus.witness import OwnRecord, RolledBack
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.election import Election
 from keycluster.cluster.raft.messages import COMMAND, Entry, EntryKind, Membership, SnapshotMeta
-from keycluster.cluster.replica import Replica, StateDiverged
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term
-from keycluster.cluster.witness import OwnRecord, RolledBack
 from keycluster.simulations.checkers.history import ok
 from keycluster.simulations.core import run, server
 from keycluster.simulations.core.checks import contract, safety

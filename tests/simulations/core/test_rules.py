@@ -2,15 +2,15 @@
 
 import pytest
 
+from keycluster.cluster.consensus.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.leases.grantor import LeaseGrantor
 from keycluster.cluster.leases.messages import NONCE_BYTES, LeaseAnswer
-from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.log import RaftLog
 from keycluster.cluster.raft.messages import ReadIndexReply, TimeoutNow, VoteRequest
 from keycluster.cluster.raft.ready import ReadState
 from keycluster.cluster.raft.state import RaftState
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import MILLISECOND, SECOND, LogIndex, NodeId, Term
 from keycluster.simulations.core import server
 from keycluster.simulations.core.checks import contract, lease_checks, promises, votes

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from keycluster.client.errors import KeyclusterError
-from keycluster.cluster.peer_messages import Forward
+from keycluster.cluster.consensus.peer_messages import Forward
 from keycluster.cluster.state_machine import requests
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire import operations as wire

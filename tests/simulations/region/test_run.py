@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import structlog
 
-from keycluster.cluster.replica import Replica
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.types import SECOND, Instant
 from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.region import finish

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.membership import wanted_voters
+from keycluster.cluster.consensus.membership import wanted_voters
 from keycluster.cluster.raft.messages import EntryKind, Membership, encode_version
 from keycluster.cluster.schema.commands import check_version
 from keycluster.cluster.schema.region.members import BeginRemoveMember, MemberRole, SetVoters, load_members

@@ -4,7 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from keycluster.cluster.acknowledgements import Acknowledgements
+from keycluster.cluster.consensus.acknowledgements import Acknowledgements
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.leases.follower import FollowerLeases
 from keycluster.cluster.leases.holder import LeaseHolder
 from keycluster.cluster.leases.leader import LeaderLeases
@@ -13,7 +14,6 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import MembershipRefused
 from keycluster.cluster.raft.reads import ForwardedReads
 from keycluster.cluster.raft.status import RaftStatus
-from keycluster.cluster.replica import Replica
 from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.simulations.core import run as core_run
 from keycluster.simulations.core.checks.quiescence import QUIESCENCE

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from keycluster.cluster.replica import Replica
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.nemesis import Nemesis

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keycluster.cluster.consensus.witness import Acknowledged, OwnRecord, RolledBack, WitnessTable
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.cluster.witness import Acknowledged, OwnRecord, RolledBack, WitnessTable
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cluster.membership import is_spread, placement_allows
+from keycluster.cluster.consensus.membership import is_spread, placement_allows
 from keycluster.cluster.types import NodeId
 
 

@@ -5,11 +5,11 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cluster.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.peer_messages import ReplicaMessage
+from keycluster.cluster.consensus.witness import Acknowledged
 from keycluster.cluster.raft.messages import Entry, HardState, SnapshotMeta
 from keycluster.cluster.raft.ready import IncomingChunk, ReadAnswer, SnapshotRead
 from keycluster.cluster.types import LogIndex, NodeId
-from keycluster.cluster.witness import Acknowledged
 
 
 class ReplicaPersist(msgspec.Struct, frozen=True):

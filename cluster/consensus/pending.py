@@ -11,7 +11,7 @@ input whether anything is waiting, so `by_index` is a plain attribute. Only this
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from keycluster.cluster.replica import Replica
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, Term
 
 W = TypeVar("W")  # The waiter's type.

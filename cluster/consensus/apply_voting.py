@@ -9,9 +9,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.consensus.peer_messages import ApplyVote
 from keycluster.cluster.leases.leader import Dispute
 from keycluster.cluster.leases.successor import voters_heard_lately
-from keycluster.cluster.peer_messages import ApplyVote
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import pytest
 
+from keycluster.cluster.consensus.replica import Replica, ReplicaReady
 from keycluster.cluster.leases.messages import AppliedReport, SettledNotice
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.replica import Replica, ReplicaReady
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId, WallTime
 from keycluster.simulations.core import replica_process
 from keycluster.simulations.core.network import Network

@@ -5,14 +5,14 @@ from collections import Counter
 
 import pytest
 
-from keycluster.cluster.acknowledgements import Acknowledgements
 from keycluster.cluster.cluster_time import ClockVerdict, NoClusterTime
+from keycluster.cluster.consensus.acknowledgements import Acknowledgements
+from keycluster.cluster.consensus.replica import Replica, ReplicaConfig, ReplicaConfigInvalid, StateDiverged
+from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.leases.messages import AppliedReport, LeaseAsk, SettledNotice, Witness
 from keycluster.cluster.raft.errors import HandingOver, MembershipRefused, NotLeader
 from keycluster.cluster.raft.messages import AppendReply, EntryKind, Membership, Message, SnapshotOutcome, SnapshotReply
-from keycluster.cluster.replica import Replica, ReplicaConfig, ReplicaConfigInvalid, StateDiverged
 from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, LogIndex, NodeId, Term
-from keycluster.cluster.witness import RolledBack
 from keycluster.simulations.core.machine import Machine
 from keycluster.simulations.core.world import World
 from tests.support.cluster.raft.players import A, B, alone, append, make_leader

@@ -2,8 +2,8 @@
 
 import pytest
 
-from keycluster.cluster.pending import PendingProposals, PendingReads
-from keycluster.cluster.replica import Replica
+from keycluster.cluster.consensus.pending import PendingProposals, PendingReads
+from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, Term
 
 NOW = Instant(7)

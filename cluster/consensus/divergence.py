@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster import features
+from keycluster.cluster.consensus.peer_messages import DigestQuery, DigestReply
 from keycluster.cluster.leases.messages import Rollback, digests_differ
-from keycluster.cluster.peer_messages import DigestQuery, DigestReply
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import MILLISECOND, SECOND, ClusterTime, Instant, LogIndex, NodeId
 

@@ -8,16 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cluster.leases.messages import (
-    MEMBERS_MAX,
-    NONCE_BYTES,
-    AppliedReport,
-    LeaseAnswer,
-    LeaseAsk,
-    SettledNotice,
-    Witness,
-)
-from keycluster.cluster.peer_messages import (
+from keycluster.cluster.consensus.peer_messages import (
     ApplyVote,
     DigestQuery,
     DigestReply,
@@ -33,6 +24,15 @@ from keycluster.cluster.peer_messages import (
     array_of,
     decode_peer_messages,
     encode_peer_message,
+)
+from keycluster.cluster.leases.messages import (
+    MEMBERS_MAX,
+    NONCE_BYTES,
+    AppliedReport,
+    LeaseAnswer,
+    LeaseAsk,
+    SettledNotice,
+    Witness,
 )
 from keycluster.cluster.raft.decisions import encode_decision
 from keycluster.cluster.raft.messages import (

@@ -8,11 +8,11 @@ truncation starts at the lowest index of any.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from keycluster.cluster.consensus.replica_ready import ReplicaPersist
+from keycluster.cluster.consensus.witness import Acknowledged
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.messages import Entry, HardState
-from keycluster.cluster.replica_ready import ReplicaPersist
 from keycluster.cluster.types import LogIndex, NodeId
-from keycluster.cluster.witness import Acknowledged
 
 _CUT_TWICE = Mark("one write of the log cuts it off twice", within=("core",))
 

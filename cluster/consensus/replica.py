@@ -16,10 +16,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from keycluster.cluster import features
-from keycluster.cluster.acknowledgements import Acknowledgements
-from keycluster.cluster.apply_voting import ApplyVoting
 from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterClock, NoClusterTime
-from keycluster.cluster.divergence import DivergenceCheck
+from keycluster.cluster.consensus.acknowledgements import Acknowledgements
+from keycluster.cluster.consensus.apply_voting import ApplyVoting
+from keycluster.cluster.consensus.divergence import DivergenceCheck
+from keycluster.cluster.consensus.peer_messages import ApplyVote, DigestQuery, DigestReply, ReplicaMessage
+from keycluster.cluster.consensus.replica_config import ReplicaConfig, ReplicaConfigInvalid
+from keycluster.cluster.consensus.replica_ready import NOTHING_TO_DO, ReplicaPersist, ReplicaReady
+from keycluster.cluster.consensus.witness import Acknowledged, RolledBack
 from keycluster.cluster.leases import LeaseHolder
 from keycluster.cluster.leases.follower import FollowerLeases
 from keycluster.cluster.leases.leader import LeaderLeases
@@ -32,16 +36,12 @@ from keycluster.cluster.leases.messages import (
     Witness,
 )
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.peer_messages import ApplyVote, DigestQuery, DigestReply, ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.raft.ready import NOTHING, Persist
-from keycluster.cluster.replica_config import ReplicaConfig, ReplicaConfigInvalid
-from keycluster.cluster.replica_ready import NOTHING_TO_DO, ReplicaPersist, ReplicaReady
 from keycluster.cluster.store.errors import REBUILD_HINT
 from keycluster.cluster.types import MILLISECOND, ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term, WallTime
-from keycluster.cluster.witness import Acknowledged, RolledBack
 
 __all__ = [
     "NOTHING_TO_DO",

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from keycluster.cluster.consensus.witness import Acknowledged, OwnRecord, WitnessTable
 from keycluster.cluster.leases.messages import Witness
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, Message, SnapshotOutcome, SnapshotReply
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.cluster.witness import Acknowledged, OwnRecord, WitnessTable
 
 _Rows = tuple[tuple[NodeId, Term, LogIndex], ...]
 

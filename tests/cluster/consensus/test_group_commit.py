@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cluster.group_commit import merge_writes
+from keycluster.cluster.consensus.group_commit import merge_writes
+from keycluster.cluster.consensus.replica import ReplicaPersist
 from keycluster.cluster.raft.messages import Entry, EntryKind, HardState
-from keycluster.cluster.replica import ReplicaPersist
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 
