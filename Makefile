@@ -34,7 +34,7 @@ test-all: $(INSTALLED)
 
 # Builds the compiled wheel, and runs with it the tests of the compiled modules and a few with real processes.
 COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client tests/reports \
-	$(addprefix tests/node/,api operations system) \
+	$(addprefix tests/node/,api object_stores operations system) \
 	$(patsubst %,tests/region/test_%.py,aws_tools current every_member fuzz request_servers)
 
 test-compiled: $(INSTALLED)

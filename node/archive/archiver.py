@@ -33,7 +33,6 @@ from keycluster.cluster.types import ClusterTime, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import ChainFault, Destination
-from keycluster.node.archive.directory import open_archive
 from keycluster.node.archive.segment_writer import WAIT_S_MIN, LogSource, SegmentWriter
 from keycluster.node.archive.snapshot_writer import SnapshotWriter
 from keycluster.node.archive.status import ArchiverCondition, has_settings
@@ -44,6 +43,7 @@ from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.table_watcher import TableWatcher
+from keycluster.node.object_stores.directory_archive import open_archive
 
 SNAPSHOT_EVERY_NS: Final = DAY
 DOUBT_EVERY_S: Final = 3_600.0

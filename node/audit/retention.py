@@ -34,9 +34,9 @@ from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.digests.content import TIME_FORMAT
 from keycluster.node.audit.digests.signing_key import DigestKey
-from keycluster.node.audit.directory_store import METADATA_SUFFIX
 from keycluster.node.audit.removals import REMOVED, Removal, read_removals, sign_removal
 from keycluster.node.audit.summaries.layout import OF_DAYS, OF_FILES, SUMMARIES
+from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
 
 __all__ = ["Removal", "Retention", "SigningKey", "fair_size", "read_removals"]
 

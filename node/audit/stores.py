@@ -5,10 +5,10 @@ from pathlib import Path
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStore
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
-from keycluster.node.audit.directory_store import DirectoryStore
 from keycluster.node.audit.retention import Retention, SigningKey
 from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
+from keycluster.node.object_stores.directory_store import DirectoryStore
 
 OBJECTS_FOLDER = "objects"
 

@@ -13,7 +13,6 @@ from keycluster.cluster.environment import Clock, Environment, FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
-from keycluster.node.archive.directory import open_archive
 from keycluster.node.concurrency.actors import ActorSpec, OnFailure, describe
 from keycluster.node.daemon.seal_wait import wait_for_seal
 from keycluster.node.daemon.server_process import run_until_signal
@@ -25,6 +24,7 @@ from keycluster.node.hsm.state.secrets import LOCK_NAME, open_hsm_secrets, open_
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.monitoring.sealed import SealedListener
+from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.seals.monitor import SealMonitor
 from keycluster.node.seals.sealing import Seal, SealedContent, SealError, open_bytes, read_sealed
 from keycluster.node.seals.server import EVENT_NAME, SealChange, SealServer

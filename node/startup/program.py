@@ -15,8 +15,8 @@ from keycluster.node.system.installation import PACKAGE_DIRECTORY, is_packaged
 
 LOAD_NODE: Final = "import keycluster.__main__, keycluster.node.main, keycluster.node.daemon.kms"
 """During an upgrade this runs in the next release, so these modules must keep their names."""
-LOAD_BUCKET: Final = "import keycluster.node.system.bucket"
-"""A node imports its S3 client, which is an optional package, only when it opens a bucket."""
+LOAD_BUCKET: Final = "import keycluster.node.object_stores.bucket"
+"""A node imports its S3 client, which is an optional package, only when it opens a bucket. This name must stay too."""
 LOAD_S_MAX: Final = 60.0
 
 

@@ -17,7 +17,7 @@ from keycluster.node.system.mounts import require_mount
 from keycluster.node.system.variables import CREDENTIALS
 
 if TYPE_CHECKING:
-    from keycluster.node.system.bucket import S3Bucket
+    from keycluster.node.object_stores.bucket import S3Bucket
 
 REQUEST_S_MAX: Final = 10.0
 
@@ -63,7 +63,7 @@ def _check_encryption(store: "S3Bucket", start: NextStart) -> Iterator[Finding]:
 
 
 async def _contact(table: str, store: "S3Bucket", writes_probe: bool) -> list[Finding]:
-    from keycluster.node.system.bucket import DENIED, PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
+    from keycluster.node.object_stores.bucket import DENIED, PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
 
     findings = []
     has_probe = await store.has_probe()

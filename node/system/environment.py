@@ -49,7 +49,7 @@ from keycluster.node.system.kernel_sync import open_kernel_sync
 from keycluster.node.system.operating_system import IS_LINUX, sync_data, sync_file
 
 if TYPE_CHECKING:
-    from keycluster.node.system.bucket import S3Bucket
+    from keycluster.node.object_stores.bucket import S3Bucket
 
 T = TypeVar("T")
 
@@ -416,7 +416,7 @@ def real_environment(variables: Renewable[Mapping[str, str]] = os.environ) -> En
 def open_bucket(bucket: Bucket, variables: Renewable[Mapping[str, str]] = os.environ, **options: float) -> "S3Bucket":
     """Opens a bucket without connecting, and imports the S3 client only now. Raises `ObjectStoreUnfit`."""
     try:
-        from keycluster.node.system.bucket import S3Bucket  # noqa: PLC0415
+        from keycluster.node.object_stores.bucket import S3Bucket  # noqa: PLC0415
     except ImportError:
         raise ObjectStoreUnfit(
             f"{bucket} needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'"

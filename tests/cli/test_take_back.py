@@ -19,9 +19,9 @@ from keycluster.cluster.crypto.token import generation_of
 from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
 from keycluster.node.archive import rollback
-from keycluster.node.archive.directory import DirectoryArchive
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
+from keycluster.node.object_stores.directory_archive import DirectoryArchive
 from keycluster.node.system.environment import real_environment
 from tests.support.health.patient import WrongClock, patient_region
 from tests.support.node.region_in_process import client_of

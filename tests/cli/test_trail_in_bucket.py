@@ -11,7 +11,7 @@ import trio
 from keycluster.cli.main import main
 from keycluster.cluster.environment import Bucket
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Span
-from keycluster.node.system.bucket import S3Bucket
+from keycluster.node.object_stores.bucket import S3Bucket
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.node.audit_tools.checking.aws_cli import assert_valid, serving
 from tests.support.node.audit_tools.checking.small_trail import SmallTrail, logs
@@ -115,7 +115,7 @@ def test_what_is_missing_is_named(
     """The error is one line, with exit status 2."""
     if missing == "obstore":
         monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # This makes its import fail.
-        monkeypatch.delitem(sys.modules, "keycluster.node.system.bucket", raising=False)
+        monkeypatch.delitem(sys.modules, "keycluster.node.object_stores.bucket", raising=False)
     elif missing:
         monkeypatch.delenv(missing)
     assert main(command.split()) == 2

@@ -45,7 +45,7 @@ def hidden_end(timeline: "Timeline", options: argparse.Namespace) -> str | None:
 
 async def _is_end_hidden(timeline: "Timeline", bucket: Bucket) -> bool:
     """Pruning deletes nothing beyond the newest snapshot."""
-    from keycluster.node.system.bucket_versions import FirstVersions
+    from keycluster.node.object_stores.bucket_versions import FirstVersions
 
     versions, snapshots = FirstVersions(bucket), await timeline.snapshots()
     if not snapshots:
@@ -58,7 +58,7 @@ async def _is_end_hidden(timeline: "Timeline", bucket: Bucket) -> bool:
 
 
 async def _advice(bucket: Bucket) -> str | None:
-    from keycluster.node.system.bucket_versions import FirstVersions
+    from keycluster.node.object_stores.bucket_versions import FirstVersions
 
     try:
         with trio.fail_after(SEARCH_S_MAX):

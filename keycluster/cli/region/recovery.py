@@ -16,7 +16,6 @@ from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive.directory import open_archive
 from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, find_archive_end
 from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.daemon.kms import OpenDataDirectory, open_folder
@@ -29,6 +28,7 @@ from keycluster.node.membership.recovery import (
     go_on_alone,
     look_at_survivor,
 )
+from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.seals.sealing import SealedFile
 from keycluster.node.storage.data_directory import is_rolled_back
 

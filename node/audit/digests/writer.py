@@ -47,9 +47,9 @@ from keycluster.node.audit.digests.signing_key import (
     public_key_name,
     to_pem,
 )
-from keycluster.node.audit.directory_store import METADATA_SUFFIX, encode_metadata
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out, is_final
+from keycluster.node.object_stores.directory_store import METADATA_SUFFIX, encode_metadata
 
 EVERY_S: Final = 3600
 """Default digest interval, the same as CloudTrail's."""

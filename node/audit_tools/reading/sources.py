@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from keycluster.cluster.environment import NO_METADATA, Disk, ObjectTaken
-from keycluster.node.audit.directory_store import METADATA_SUFFIX
+from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
 
 ROOT: Final = "AWSLogs/"
 RECORDS: Final = "CloudTrail"

@@ -7,9 +7,9 @@ import trio
 
 from keycluster.cluster.schema.region.archive import ArchivedSegment
 from keycluster.node.archive import log_comparison
-from keycluster.node.archive.directory import open_archive
 from keycluster.node.archive.log_comparison import ArchiveNotChecked, find_archive_end
 from keycluster.node.archive.names import segment_name, timeline_prefix
+from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.system.environment import real_environment
 
 OLDER, OWN, NEWER = (f"2027010{day}T000000Z-{'0' * 16}" for day in "123")

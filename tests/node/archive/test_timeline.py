@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.node.archive import names, timeline
-from keycluster.node.archive.directory import DirectoryArchive
 from keycluster.node.archive.timeline import Timeline, find_timelines, follow
-from keycluster.node.system.bucket import first_names
+from keycluster.node.object_stores.bucket import first_names
+from keycluster.node.object_stores.directory_archive import DirectoryArchive
 from keycluster.node.system.environment import RealDisk
 
 PREFIX = names.timeline_prefix("us-east-1", "a" * 32, "20270115T080000Z-" + "b" * 16)

@@ -32,13 +32,13 @@ from keycluster.node.audit.delivery import (
     Delivery,
     DeliveryStatus,
 )
-from keycluster.node.audit.directory_store import DirectoryStore
 from keycluster.node.audit.frames import encode_frame, segment_name
 from keycluster.node.audit.packing import PackedFile, PackRequest
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.spool import SEGMENT_BYTES_MAX, RecordNotDurable, Spool
 from keycluster.node.audit.summaries import uploads
 from keycluster.node.audit.summaries.layout import file_summary_name
+from keycluster.node.object_stores.directory_store import DirectoryStore
 from keycluster.node.system.helpers import SMALL_QUESTION_BYTES, RealHelpers
 from keycluster.simulations.disk import CrashDisk, DiskGone, MountedDisk
 from keycluster.simulations.region.environment.helpers import SimHelpers

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
-from keycluster.node.audit.directory_store import DirectoryStore
 from keycluster.node.audit.stores import object_store
 from keycluster.node.config import NodeConfig, parse_config
+from keycluster.node.object_stores.directory_store import DirectoryStore
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.region.environment.objects import SimObjectStore
 
@@ -56,7 +56,7 @@ def test_buckets_come_from_the_environment(environment: Environment) -> None:
 
 def test_missing_package_is_named(environment: Environment, monkeypatch: pytest.MonkeyPatch) -> None:
     """The one-line error names it. Nodes without a bucket don't import it."""
-    monkeypatch.delitem(sys.modules, "keycluster.node.system.bucket", raising=False)
+    monkeypatch.delitem(sys.modules, "keycluster.node.object_stores.bucket", raising=False)
     monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # Then its import fails.
     object_store(node(), environment)
     with pytest.raises(

@@ -11,9 +11,9 @@ from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.audit.digests import writer
 from keycluster.node.audit.digests.content import TrailPlace
-from keycluster.node.audit.directory_store import METADATA_SUFFIX
 from keycluster.node.audit_tools.checking.trail import SIGNED_WITHIN
 from keycluster.node.config import DELIVER_SECONDS_MAX
+from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.node.audit.digests.signed_region import HOUR_S, CountingStore, Killed, SignedRegion, files_in
 

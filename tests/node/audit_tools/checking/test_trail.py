@@ -15,10 +15,10 @@ import trio
 from keycluster.cli.main import main
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.digests.signing_key import to_pem
-from keycluster.node.audit.directory_store import metadata_path
 from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import PackRequest, pack
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
+from keycluster.node.object_stores.directory_store import metadata_path
 from tests.support.context_on_memory import ACCOUNT, REGION
 from tests.support.node.audit_tools.checking.small_trail import (
     Members,

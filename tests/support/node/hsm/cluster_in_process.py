@@ -23,7 +23,6 @@ from keycluster.cluster.environment import DialError, Environment, TlsIdentity
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.archive.directory import open_archive
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
@@ -34,6 +33,7 @@ from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, connected
 from keycluster.node.monitoring.hsm_listener import add_monitoring
+from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind

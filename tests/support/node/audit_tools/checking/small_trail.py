@@ -24,11 +24,11 @@ from keycluster.cluster.schema.audit.digests import (
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.node.audit.digests.content import digest_name, pack_stored, string_to_sign
 from keycluster.node.audit.digests.signing_key import DigestKey, open_digest_key, to_pem
-from keycluster.node.audit.directory_store import DirectoryStore, metadata_path
 from keycluster.node.audit.frames import encode_frame
 from keycluster.node.audit.packing import ChainHead, PackRequest, pack
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
+from keycluster.node.object_stores.directory_store import DirectoryStore, metadata_path
 from keycluster.node.system.environment import RealDisk
 from tests.support.context_on_memory import ACCOUNT, REGION
 from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.environment import Bucket
-from keycluster.node.system.bucket import PART_BYTES, S3Bucket
+from keycluster.node.object_stores.bucket import PART_BYTES, S3Bucket
 from tests.support.node.system.s3_server import CREDENTIALS, without_proxies
 
 OVERLAP_WAIT_S = 0.3

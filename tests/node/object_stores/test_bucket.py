@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken
 from keycluster.node.identity.pki import to_pem
-from keycluster.node.system.bucket import PROBE_NAME, S3Bucket
-from keycluster.node.system.s3_client import RETRIES, THREADS_MAX, reason_of
+from keycluster.node.object_stores.bucket import PROBE_NAME, S3Bucket
+from keycluster.node.object_stores.s3_client import RETRIES, THREADS_MAX, reason_of
 from tests.support.node.system.s3_server import (
     CREDENTIALS,
     SECRET,

@@ -44,7 +44,7 @@ from keycluster.cluster.environment import (
     present,
 )
 from keycluster.cluster.text import read_text
-from keycluster.node.system.s3_route import choose_route
+from keycluster.node.object_stores.s3_route import choose_route
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectTaken, ObjectTooLarge, StoredObject
-from keycluster.node.system.bucket import S3Bucket
+from keycluster.node.object_stores.bucket import S3Bucket
 from tests.support.node.system.s3_server import CREDENTIALS, misbehaving, moto_server, s3_client, without_proxies
 
 pytestmark = pytest.mark.slow

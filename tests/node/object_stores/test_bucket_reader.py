@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectTooLarge, StoredObject
-from keycluster.node.system.bucket import S3Bucket
-from keycluster.node.system.s3_client import RETRIES
+from keycluster.node.object_stores.bucket import S3Bucket
+from keycluster.node.object_stores.s3_client import RETRIES
 from tests.support.node.system.s3_server import CREDENTIALS, misbehaving, moto_server, s3_client, without_proxies
 
 BUCKET = Bucket("trail", "kms/audit")

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from xml.etree import ElementTree as ET
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, StoredObject
-from keycluster.node.system.bucket import DENIED, KEY_HEADER, S3Bucket
+from keycluster.node.object_stores.bucket import DENIED, KEY_HEADER, S3Bucket
 
 
 class _Version(NamedTuple):

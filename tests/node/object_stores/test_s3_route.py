@@ -4,7 +4,7 @@ import obstore
 import pytest
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
-from keycluster.node.system.s3_client import S3Client
+from keycluster.node.object_stores.s3_client import S3Client
 from tests.support.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, without_proxies
 
 

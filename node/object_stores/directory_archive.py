@@ -12,7 +12,7 @@ from keycluster.cluster.environment import (
     ObjectStore,
     ObjectStoreFailed,
 )
-from keycluster.node.audit.directory_store import DirectoryStore
+from keycluster.node.object_stores.directory_store import DirectoryStore
 
 RESERVE_BYTES_MAX: Final = 1 << 30
 RESERVE_SHARE: Final = 10

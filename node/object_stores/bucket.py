@@ -28,7 +28,7 @@ from keycluster.cluster.environment import (
     Renewable,
     StoredObject,
 )
-from keycluster.node.system.s3_client import REQUEST_S_MAX, RequestRefused, S3Client, ask, reason_of
+from keycluster.node.object_stores.s3_client import REQUEST_S_MAX, RequestRefused, S3Client, ask, reason_of
 
 PART_BYTES: Final = 8 << 20
 """The multipart upload's part size. S3 allows 10,000 parts per object. A part meets its deadline at 1.4 Mbit/s."""

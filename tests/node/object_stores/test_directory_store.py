@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from keycluster.cluster.environment import ObjectStoreFailed, ObjectTaken
-from keycluster.node.audit.directory_store import DirectoryStore, metadata_path
+from keycluster.node.object_stores.directory_store import DirectoryStore, metadata_path
 from keycluster.node.system.environment import RealDisk
 from keycluster.simulations.disk import CrashDisk
 
