@@ -13,8 +13,9 @@ same rate.
 - `follower`: the follower's side: lease requests (L1) and applied-index reports (L5)
 - `successor`: candidates for a leadership transfer
 
-`cluster/consensus/replica.py` combines them with the Raft core, which enforces L7 and its part of L8. No module here reads a
-clock or does I/O: `now` is the caller's monotonic clock in nanoseconds, read after the input that it comes with.
+`cluster/consensus/replica.py` combines them with the Raft core, which enforces L7 and its part of L8. No module here
+reads a clock or does I/O: `now` is the caller's monotonic clock in nanoseconds, read after the input that it comes
+with.
 
 Reports of applied indexes stay valid when the leader changes. An applied index permanently identifies one committed
 entry, so "member m has applied i" stays true, and so does "every member that may serve has applied i" (the settled

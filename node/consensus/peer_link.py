@@ -7,8 +7,8 @@ A stream begins with a `Hello` from each end. It names the region and the node, 
 sender knows the other end to have acknowledged. A member whose disk was rolled back thus detects it before sending that
 peer any message.
 
-All later frames are a 32-bit length and a msgpack array of messages (`cluster/consensus/peer_messages.py`). The native API uses
-the same framing.
+All later frames are a 32-bit length and a msgpack array of messages (`cluster/consensus/peer_messages.py`). The native
+API uses the same framing.
 """
 
 from collections.abc import Sequence

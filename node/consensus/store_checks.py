@@ -1,8 +1,8 @@
 """Decides when a member verifies and rewrites its log and its state (`storage/store_upkeep.py`).
 
-Besides daily, it verifies them when its digest is in dispute (`cluster/consensus/divergence.py`, D2), and after a request has met
-a bug, because a lost row looks like one. Stopping at a bug would let one request stop every node that its client fails
-over to.
+Besides daily, it verifies them when its digest is in dispute (`cluster/consensus/divergence.py`, D2), and after a
+request has met a bug, because a lost row looks like one. Stopping at a bug would let one request stop every node that
+its client fails over to.
 """
 
 from collections.abc import Awaitable, Callable

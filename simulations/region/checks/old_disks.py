@@ -1,11 +1,11 @@
 """Checks that a node on an old copy of its disk neither votes nor serves once a peer has reported its lost
 acknowledgements.
 
-Only peers know of those, and they report them first on each connection (`cluster/consensus/witness.py`). When such a node starts,
-this checker notes which running nodes know of more than its disk has. The protection has failed if the node then serves
-under a lease from one of them, votes for one of them, or becomes leader. It may serve under other nodes' leases, since
-they can't have warned it. For that reason a disk is rolled back only if no committed entry is lost with it
-(`loss_faults.py`).
+Only peers know of those, and they report them first on each connection (`cluster/consensus/witness.py`). When such a
+node starts, this checker notes which running nodes know of more than its disk has. The protection has failed if the
+node then serves under a lease from one of them, votes for one of them, or becomes leader. It may serve under other
+nodes' leases, since they can't have warned it. For that reason a disk is rolled back only if no committed entry is lost
+with it (`loss_faults.py`).
 """
 
 from collections.abc import Callable, Mapping
