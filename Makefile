@@ -1,4 +1,5 @@
 # make demo, make test and make sim install what they need on first use. They need Python 3.11 or newer and a compiler.
+# make help lists the targets that have a ## comment.
 
 PYTHON ?= python3
 VENV := .venv
@@ -8,11 +9,14 @@ INSTALLED := $(VENV)/.installed
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo wheels package release sim lint api lock programs clean
+.PHONY: demo help wheels package release sim lint api lock clean
 .PHONY: test test-slow test-all test-compiled test-integrations test-nightly test-nightly-tier test-planted test-full
 
-demo: $(INSTALLED)
+demo: $(INSTALLED) ## run the demonstration on a local region
 	@$(BIN)/python -m keycluster.cli.demo
+
+help: ## list these targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 # "Tiers" in tests/README.md says which tests each target runs, and how long it may take. TEST_OPTIONS go to pytest.
 PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(TEST_OPTIONS)
@@ -23,13 +27,13 @@ PLANTED = $(BIN)/python -m keycluster.simulations.planted --jobs 2
 # load the machine, and with more than two at a time their processes would miss deadlines.
 WORKERS ?= 3
 
-test: $(INSTALLED)
+test: $(INSTALLED) ## run the quick tests
 	$(PYTEST) --numprocesses 2 --tier quick
 
-test-slow: $(INSTALLED)
+test-slow: $(INSTALLED) ## run the slow tests
 	$(PYTEST) --numprocesses $(WORKERS) --tier slow
 
-test-all: $(INSTALLED)
+test-all: $(INSTALLED) ## run the quick and the slow tests
 	$(PYTEST) --numprocesses $(WORKERS) --tier quick --tier slow
 
 # Builds the compiled wheel, and runs with it the tests of the compiled modules and a few with real processes.
@@ -37,15 +41,15 @@ COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client tests/reports \
 	$(addprefix tests/node/,api object_stores operations system) \
 	$(patsubst %,tests/region/test_%.py,aws_tools current every_member fuzz request_servers)
 
-test-compiled: $(INSTALLED)
+test-compiled: $(INSTALLED) ## test the compiled wheel
 	$(COMPILED_PYTEST) $(COMPILED_TESTS)
 
 # Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
-test-integrations: $(INSTALLED) programs
+test-integrations: $(INSTALLED) programs ## test third-party programs against real regions
 	$(PYTEST) --numprocesses 2 tests/integrations
 
 # Runs all four parts even if one fails, so that one fault doesn't hide another until the next night.
-test-nightly:
+test-nightly: ## run the nightly tests, test-compiled, sim and test-planted
 	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips --fresh-seeds $(TEST_OPTIONS)" \
 		test-nightly-tier test-compiled sim test-planted
 
@@ -56,7 +60,7 @@ test-nightly-tier: test-programs iam-simulate minio
 PLANTED_DAYS := 14
 PLANTED_SHARD ?= $(shell echo $$(( $$(date +%s) / 86400 % $(PLANTED_DAYS) + 1 )))/$(PLANTED_DAYS)
 
-test-planted: $(INSTALLED)
+test-planted: $(INSTALLED) ## search for today's share of the planted bugs
 	$(PLANTED) --shard $(PLANTED_SHARD)
 
 # Runs all tests at the sizes that the docs promise, some also compiled, and searches for every planted bug.
@@ -64,7 +68,7 @@ test-planted: $(INSTALLED)
 SHARD ?= 1/1
 FULL_OPTIONS = --no-skips --shard $(SHARD)
 
-test-full: test-programs iam-simulate minio
+test-full: test-programs iam-simulate minio ## run the tests at full size, before a release
 	KEYCLUSTER_TESTS=full $(PYTEST) --numprocesses 2 $(FULL_OPTIONS)
 	$(COMPILED_PYTEST) $(FULL_OPTIONS) --tier quick --tier slow tests/node tests/client tests/reports tests/region
 	KEYCLUSTER_TESTS=full $(COMPILED_PYTEST) $(FULL_OPTIONS) tests/compiled tests/cluster/wire tests/node/api
@@ -75,7 +79,7 @@ test-full: test-programs iam-simulate minio
 # of machine, and pure. pip takes the first where it fits.
 WHEEL = PYTHONWARNINGS=ignore $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --wheel-dir wheels
 
-wheels: $(INSTALLED)
+wheels: $(INSTALLED) ## build all wheels of an installation in wheels/
 	@# Setuptools would reuse the machine code of an earlier build.
 	rm -rf build
 	$(WHEEL) --require-hashes --requirement runtime.lock
@@ -86,7 +90,7 @@ wheels: $(INSTALLED)
 # and the extras of a server. Raise REVISION to build a package that upgrades one of the same version.
 REVISION ?= 1
 
-package: $(INSTALLED)
+package: $(INSTALLED) ## build the Debian package in dist/
 	@# pip would prefer a newer wheel that an earlier build has left there.
 	rm -rf wheels
 	$(MAKE) wheels
@@ -95,20 +99,20 @@ package: $(INSTALLED)
 
 # Builds in dist/release/ the wheels, the source distribution, the Debian package with its SBOM, the chart and their
 # checksums. Needs helm. docs/operate/release.md says how to reproduce and verify them.
-release:
+release: ## build a release's files in dist/release/
 	@/usr/bin/python3 -I tools/release.py --revision $(REVISION)
 
 # Runs fresh seeds of both simulators for three minutes, and shrinks failures for up to one more. Failures are left in
 # simulation-failures/, with the command that repeats them.
 SIM_SECONDS ?= 90
 
-sim: $(INSTALLED)
+sim: $(INSTALLED) ## run both simulators with fresh seeds
 	@status=0; \
 	$(BIN)/keycluster test simulate --core --for $(SIM_SECONDS) --shrink-time 30 || status=1; \
 	$(BIN)/keycluster test simulate --whole-region --for $(SIM_SECONDS) --shrink-time 30 || status=1; \
 	exit $$status
 
-lint: $(INSTALLED)
+lint: $(INSTALLED) ## check style, types and import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p keycluster -p tools -m setup
@@ -116,13 +120,13 @@ lint: $(INSTALLED)
 
 # Builds the manual as a searchable site, and fails on a broken link or anchor.
 .PHONY: docs
-docs: $(INSTALLED)
+docs: $(INSTALLED) ## build the manual's site and check its links
 	$(BIN)/python -m tools.docs_site
 	@echo "To read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
 
 # Generates request and response types, client methods, docs/reference/api.md and docs/reference/configuration.md. Run it after a
 # change to the declarations in cluster/schema/ or to a node's settings, or a new version of botocore.
-api: $(INSTALLED)
+api: $(INSTALLED) ## regenerate types, client methods and reference pages
 	$(BIN)/python -m tools.describe_api
 	$(BIN)/python -m tools.generate
 
@@ -141,7 +145,7 @@ $(INSTALLED): requirements.lock pyproject.toml
 
 # Pins the newest versions that pyproject.toml's ranges allow, in runtime.lock those that a node needs. Run it by hand
 # and review the changes.
-lock: $(INSTALLED)
+lock: $(INSTALLED) ## upgrade the pinned dependencies
 	$(BIN)/pip-compile --quiet --extra dev --generate-hashes --allow-unsafe --strip-extras \
 		--no-emit-index-url --no-emit-find-links --upgrade --output-file requirements.lock pyproject.toml
 	$(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --strip-extras \
@@ -152,159 +156,8 @@ lock: $(INSTALLED)
 	$(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --strip-extras --upgrade \
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/release.lock deploy/release.in
 
-# Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
-programs: .programs/.installed .programs/node_modules/.installed .programs/python-pkcs11/.installed
-
-# The test site needs only this one of them.
-.PHONY: minio
-minio: .programs/bin/minio
-
-.programs/bin/minio:
-	micromamba create --yes --prefix $(CURDIR)/.programs/minio --override-channels --channel conda-forge minio-server
-	mkdir -p $(@D) && ln -sf ../minio/bin/minio $@
-
-# python-pkcs11, and its source distribution for its own test suite.
-.programs/python-pkcs11/.installed: .programs/.installed
-	python3 -m venv $(@D) && $(@D)/bin/pip install --quiet python-pkcs11==0.10.1 pytest parameterized cryptography
-	$(@D)/bin/pip download --quiet --no-deps --no-binary python-pkcs11 --dest $(@D) python-pkcs11==0.10.1
-	@touch $@
-
-# The programs of docs/integrations/storage.md, and Barbican's KMIP plugin. The stamp's name has the version, so that a
-# new version is installed.
-BARBICAN_VERSION := 23.0.0
-CEPH_VERSION := 16.2.15
-PYARROW_VERSION := 27.0.0
-SEAWEEDFS_VERSION := 4.18
-TINK_VERSION := 1.16.1
-
-.PHONY: barbican ceph pyarrow seaweedfs tink
-programs: barbican ceph pyarrow seaweedfs tink
-barbican: .programs/barbican/.installed-$(BARBICAN_VERSION)
-ceph: .programs/ceph/.installed-$(CEPH_VERSION)
-pyarrow: .programs/pyarrow/.installed-$(PYARROW_VERSION)
-seaweedfs: .programs/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
-tink: .programs/tink/.installed-$(TINK_VERSION)
-
-PIP_INSTALL = $(PYTHON) -m venv --clear $(@D) && $(@D)/bin/pip install --quiet --disable-pip-version-check
-
-.programs/barbican/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) barbican==$* pykmip==0.11.0
-	@touch $@
-
-.programs/pyarrow/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) pyarrow==$* boto3
-	@touch $@
-
-.programs/tink/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) 'tink[awskms]==$*'
-	@touch $@
-
-.programs/seaweedfs/.installed-%: | .programs/.installed
-	rm -rf $(@D)
-	micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge seaweedfs=$*
-	@touch $@
-
-# Unpacks Debian's packages and the dependencies that this machine lacks. That needs no root, and starts no service.
-.programs/ceph/.installed-%: | .programs/.installed
-	rm -rf $(@D) && mkdir -p $(@D)/lists/partial $(@D)/archives/partial
-	cd $(@D) && $(APT) update && $(APT) -o Dir::Cache="$$PWD" -o Debug::NoLocking=true install --yes --reinstall \
-		--download-only --no-install-recommends \
-		$(patsubst %,'%=$**',radosgw ceph-base ceph-common ceph-mon ceph-osd)
-	cd $(@D) && for package in archives/*.deb; do dpkg-deb -x "$$package" . || exit 1; done && rm -r lists archives
-	@touch $@
-
-# Ansible, which includes the amazon.aws collection, and Cloud Custodian.
-ANSIBLE_VERSION := 12.3.0
-CUSTODIAN_VERSION := 0.9.53
-
-.PHONY: ansible custodian
-programs: ansible custodian
-ansible: .programs/ansible/.installed-$(ANSIBLE_VERSION)
-custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
-
-.programs/ansible/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) --no-compile ansible==$* boto3==1.45.9
-	@touch $@
-
-.programs/custodian/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) c7n==$*
-	@touch $@
-
-# Spark, for the manual's SQL over audit files. Needs Java 17 or newer.
-PYSPARK_VERSION := 4.1.4
-
-.PHONY: pyspark
-programs: pyspark
-pyspark: .programs/pyspark/.installed-$(PYSPARK_VERSION)
-
-.programs/pyspark/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) --no-compile pyspark==$*
-	@touch $@
-
-# Django and its servers, on the oldest supported Python and on that of the image.
-OLDEST_PYTHON_VERSION := 3.11
-NEWEST_PYTHON_VERSION := 3.13
-
-.PHONY: oldest_python newest_python
-programs: oldest_python newest_python
-oldest_python: .programs/oldest_python/.installed-$(OLDEST_PYTHON_VERSION)
-newest_python: .programs/newest_python/.installed-$(NEWEST_PYTHON_VERSION)
-
-define INSTALL_APP_SERVERS
-rm -rf $(@D)
-micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge python=$* pip
-$(@D)/bin/pip install --quiet --no-compile --require-hashes --requirement runtime.lock
-$(@D)/bin/pip install --quiet --no-compile celery django 'gunicorn[gevent]' packaging uwsgi
-@touch $@
-endef
-
-.programs/oldest_python/.installed-%: runtime.lock | .programs/.installed
-	$(INSTALL_APP_SERVERS)
-
-.programs/newest_python/.installed-%: runtime.lock | .programs/.installed
-	$(INSTALL_APP_SERVERS)
-
-# The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
-.programs/node_modules/.installed: .programs/.installed
-	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix .programs axe-core@4.14.1 oidc-provider@8.8.1
-	@touch $@
-
-.programs/.installed: tests/integrations/programs.txt
-	@command -v micromamba >/dev/null || { echo "Install micromamba: https://mamba.readthedocs.io"; exit 1; }
-	rm -rf .programs
-	micromamba create --yes --prefix $(CURDIR)/.programs --override-channels --channel conda-forge --file $<
-	for version in 0.25.3 0.26.5; do micromamba create --yes --prefix $(CURDIR)/.programs/p11-kit-$$version \
-		--override-channels --channel conda-forge p11-kit=$$version || exit 1; done
-	python3 -m venv .programs/mpl && .programs/mpl/bin/pip install --quiet 'aws-encryption-sdk[MPL]==4.0.7' six
-	@touch $@
-
-# The programs that tests outside tests/integrations need. Each is unpacked from Debian's or Ubuntu's packages into its
-# own directory of the venv, which needs no root. SoftHSM2 is a PKCS #11 module, and OpenSC has pkcs11-tool.
-.PHONY: test-programs softhsm prometheus age iam-simulate
-test-programs: $(INSTALLED) softhsm prometheus age
-softhsm prometheus age: %: $(VENV)/%/.unpacked
-
-PACKAGES_softhsm := libsofthsm2 opensc opensc-pkcs11 libeac3
-PACKAGES_prometheus := prometheus '?exact-name(promtool)' # Newer distributions package promtool separately.
-PACKAGES_age := age
-
-# With its own package lists, because a fresh machine has none.
-APT = apt-get -qq -o APT::Sandbox::User=$$(id -un) -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD/lists"
-
-$(VENV)/%/.unpacked:
-	@rm -rf $(@D) && mkdir -p $(@D)/lists/partial
-	@cd $(@D) && $(APT) update && $(APT) download $(PACKAGES_$*) && rm -r lists || { \
-		echo "apt couldn't download $*. Install it with your system's own tools, and then run: touch $@"; \
-		exit 1; }
-	@cd $(@D) && for package in *.deb; do dpkg-deb -x "$$package" . && rm "$$package" || exit 1; done
-	@touch $@ && echo "$* is in $(@D)"
-
-# A second IAM simulator. It is under the AGPL, so it stays outside the checkout. Needs npm.
-export IAM_SIMULATE ?= $(HOME)/.cache/keycluster/iam-simulate
-
-iam-simulate:
-	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix "$(IAM_SIMULATE)" \
-		@cloud-copilot/iam-simulate@0.1.173
-
-clean:
+clean: ## remove the venv, installed programs and build products
 	rm -rf $(VENV) .programs build dist wheels *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+
+# Optional, because the image and the packages are built from copies without tests/.
+-include tests/programs.mk

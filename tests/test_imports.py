@@ -1,4 +1,4 @@
-"""Rules for imports that the contracts in `pyproject.toml` can't express."""
+"""Rules for imports that the contracts in `.importlinter` can't express."""
 
 import ast
 import re

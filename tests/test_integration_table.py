@@ -23,7 +23,7 @@ def pinned_versions() -> dict[str, str]:
     def pins(path, pattern):
         return dict(re.findall(pattern, path.read_text(), re.MULTILINE))
 
-    make = makefile_versions() | pins(ROOT / "Makefile", r"([\w-]+)==(\d[\d.]+)")
+    make = makefile_versions() | pins(ROOT / "tests/programs.mk", r"([\w-]+)==(\d[\d.]+)")
     conda = pins(TESTS / "integrations/programs.txt", r"^([\w-]+)=(\S+)$")
     pypi = pins(ROOT / "requirements.lock", r"^([\w-]+)==(\S+)")
     npm = {}

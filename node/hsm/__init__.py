@@ -3,7 +3,7 @@
 It isn't a member of a region, and shares only lower-level code with KMS nodes. In this package, a *member* is a node of
 the HSM cluster, and the *officer* is the tenant's administrator of that cluster, who holds the tenant's CA key.
 
-The layers, highest first (`pyproject.toml` has the contracts):
+The layers, highest first (`.importlinter` has the contracts):
 
     officer/                    the officer's side
     run, server, commands       the member's server

@@ -30,5 +30,5 @@ def prefix_of(name: str) -> Path:
 
 
 def makefile_versions() -> dict[str, str]:
-    pins = re.findall(r"^(\w+)_VERSION := (\S+)$", (TESTS.parent / "Makefile").read_text(), re.MULTILINE)
+    pins = re.findall(r"^(\w+)_VERSION := (\S+)$", (TESTS / "programs.mk").read_text(), re.MULTILINE)
     return {name.lower(): version for name, version in pins}
