@@ -12,10 +12,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from keycluster.cli.common.connection import add_connection_options
-from keycluster.cli.examples import examples_of
-from keycluster.cli.linux_only import ALSO_ON_MACOS, SERVER_COMMANDS
-from keycluster.cli.old_spellings import IMPLIED_VERBS, RENAMED_COMMANDS, RENAMED_FLAGS
-from keycluster.cli.parser import all_commands
+from keycluster.cli.common.traits import examples_of, traits_of
+from keycluster.cli.old_spellings import IMPLIED_VERBS, RENAMED_COMMANDS
+from keycluster.cli.parser import all_commands, commands_with
 from keycluster.cli.tree import build_parser
 
 _WIDTH: Final = 120
@@ -100,15 +99,16 @@ def write_cli_reference() -> str:
         connection=_table(map(_row, _connection_options())),
         shared=_table(shared),
         commands="\n\n".join(blocks),
-        older="\n".join(f"| `{old}` | `{new}` |" for old, new in sorted(_older_spellings())),
+        older="\n".join(f"| `{old}` | `{new}` |" for old, new in sorted(_older_spellings(root))),
     )
 
 
-def _older_spellings() -> Iterator[tuple[str, str]]:
+def _older_spellings(root: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
     yield from RENAMED_COMMANDS.items()
     yield from ((noun, f"{noun} {verb}") for noun, verb in IMPLIED_VERBS.items())
     older = {new: old for old, new in RENAMED_COMMANDS.items()}
-    for name, flags in RENAMED_FLAGS.items():
+    for name, parser in commands_with(root, "renamed_flags").items():
+        flags = traits_of(parser)["renamed_flags"]
         yield from ((f"{older.get(name, name)} {old}", f"{name} {new}") for old, new in flags.items())
 
 
@@ -134,7 +134,8 @@ def _command(name: str, summary: str, parser: argparse.ArgumentParser, shared: l
     yield f"{'####' if ' ' in name else '###'} {name}"
     description = _capitalised(parser.description or summary).removesuffix(".") + "."
     subcommands = list(_subcommands(parser))
-    notes = " Not on Windows." if name in ALSO_ON_MACOS else " Linux only." if name in SERVER_COMMANDS else ""
+    traits = traits_of(parser)
+    notes = " Not on Windows." if traits.get("also_on_macos") else " Linux only." if traits.get("needs_linux") else ""
     notes += "" if subcommands or _connection_arguments(parser) else " No connection options."
     yield _wrapped(_markdown(description) + notes)
     for word, inner_summary, inner in subcommands:
@@ -149,7 +150,7 @@ def _command(name: str, summary: str, parser: argparse.ArgumentParser, shared: l
     rows = map(_row, sorted(arguments, key=lambda action: bool(action.option_strings)))
     if own := [row for row in rows if row not in shared]:
         yield _table(own)
-    for example in examples_of(name):
+    for example in examples_of(parser):
         yield f"Example: `{example}`"
 
 

@@ -33,7 +33,12 @@ DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("console", help=SUMMARIES["console"], description=DESCRIPTION)
+    parser = commands.add_parser(
+        "console",
+        help=SUMMARIES["console"],
+        description=DESCRIPTION,
+        examples=["--endpoints operator.json --login-link"],
+    )
     parser.add_argument(
         "--listen",
         default=DEFAULT_LISTEN,

@@ -36,7 +36,13 @@ INIT_DESCRIPTION: Final = (
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     group = noun(commands, "kubernetes")
     kms = region_command(
-        group, "run-plugin", "run a KMS plugin that encrypts Secrets", _kms, description=KMS_DESCRIPTION
+        group,
+        "run-plugin",
+        "run a KMS plugin that encrypts Secrets",
+        _kms,
+        description=KMS_DESCRIPTION,
+        needs_linux=True,
+        renamed_flags={"--group": "--socket-group"},
     )
     kms.add_argument("--key", required=True, metavar="KEY", help=f"a symmetric encryption key: {KEY_HELP}")
     kms.add_argument(
@@ -68,7 +74,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     add_failover_option(kms)
 
-    init = group.add_parser("init-pod", help="prepare the node of a Helm chart's pod", description=INIT_DESCRIPTION)
+    init = group.add_parser(
+        "init-pod", help="prepare the node of a Helm chart's pod", description=INIT_DESCRIPTION, needs_linux=True
+    )
     init.add_argument(
         "--settings", type=Path, required=True, metavar="FILE", help="the settings that the chart renders (JSON)"
     )

@@ -4,31 +4,22 @@ import argparse
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.parser import RootParser
+from keycluster.cli.parser import RootParser, commands_with
 from keycluster.client import system
-
-SERVER_COMMANDS: Final = (
-    "dev", "node run", "region init", "node join", "region recover", "region restore", "config", "seal",
-    "access-key recover", "hsm", "test bench", "test simulate", "test torture", "kubernetes run-plugin",
-    "kubernetes init-pod", "setup", "key take-back", "region quorum recover",
-)  # fmt: skip
-"""Commands that run a node, open its data directory, or use its network stack. Subcommands are included."""
-
-ALSO_ON_MACOS: Final = ("dev",)
 
 _SYSTEM_NAMES: Final = {"darwin": "macOS", "win32": "Windows"}
 
 
 def mark_server_commands(root: RootParser) -> None:
     """Marks the server commands for `check_system`."""
-    for name, parser in root.built_commands(SERVER_COMMANDS):
+    for name, parser in commands_with(root, "needs_linux").items():
         parser.set_defaults(needs_linux=name)
 
 
 def check_system(options: argparse.Namespace) -> None:
     """Raises CommandFailed if the chosen command can't run on this operating system."""
     command = getattr(options, "needs_linux", None)
-    if system.PLATFORM == "darwin" and command in ALSO_ON_MACOS:
+    if system.PLATFORM == "darwin" and command in commands_with(options.root_parser, "also_on_macos"):
         return
     if command is not None and system.PLATFORM != "linux":
         name = _SYSTEM_NAMES.get(system.PLATFORM, system.PLATFORM)

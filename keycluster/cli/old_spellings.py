@@ -46,105 +46,61 @@ RENAMED_COMMANDS: Final = {
 IMPLIED_VERBS: Final = {"node": "run", "backup": "create"}
 """Nouns that were commands, and the verb that they imply when arguments follow directly."""
 
-RENAMED_FLAGS: Final = {
-    "audit query": {"--from": "--since", "--to": "--until"},
-    "backup verify": {"--open": "--decrypt"},
-    "dev": {"--seed": "--seed-file"},
-    "hsm quorum approve": {"--key": "--key-file"},
-    "iam issuer register": {"--keys": "--jwks"},
-    "test simulate": {
-        "--on": "--scheduler",
-        "--limit": "--run-timeout",
-        "--region": "--whole-region",
-        "--replay": "--rerun",
-    },
-    "hsm key csr": {"--subject": "--subject-name"},
-    "kubernetes run-plugin": {"--group": "--socket-group"},
-    "node create-token": {"--role": "--node-role"},
+_VERBS_OF_0_4: Final = {
+    "": "dev setup doctor console env completion status",
+    "access-key": "create list deactivate recover",
+    "account": "list review quota",
+    "account organisation": "add remove list",
+    "alias": "list create update delete",
+    "audit": "query verify head serve usage",
+    "backup": "create verify",
+    "config": "check haproxy prometheus template",
+    "data": "encrypt decrypt re-encrypt generate-data-key random encrypt-file decrypt-file sign verify mac",
+    "endpoints": "update export",
+    "grant": "create list revoke retire",
+    "hsm": "run probe init join renew remove status enable-applications restore rotate register log zeroise",
+    "hsm backup": "new-key create status verify",
+    "hsm cluster-key": "list delete",
+    "hsm key": "generate import list share unshare delete public-key sign csr certificate",
+    "hsm kmip-cert": "issue list revoke",
+    "hsm kmip-key": "create list",
+    "hsm pkcs11": "setup serve",
+    "hsm quorum": "new-key approve set off show",
+    "hsm service-user": "list set delete",
+    "hsm user": "create reset list credentials revoke delete allow disallow keys delete-key change-password",
+    "iam": "whoami assume-role get-session-token simulate",
+    "iam access-key": "create list deactivate activate delete",
+    "iam group": "create list describe update add remove delete",
+    "iam issuer": "register list deregister",
+    "iam managed-policy": "create list describe show update set-default attach detach tag untag delete",
+    "iam oidc-provider": "create list describe add-audience remove-audience tag untag delete",
+    "iam policy": "put show delete list",
+    "iam role": "create list describe trust update tag untag delete",
+    "iam session": "list revoke",
+    "iam user": "create list describe update tag untag delete",
+    "key": (
+        "list describe policy access create enable disable schedule-deletion cancel-deletion put-policy "
+        "update-description import delete-material rotate enable-rotation disable-rotation rotations replicate "
+        "set-primary promote drop-replica readmit-replica related check-failover tag untag list-tags public-key"
+    ),
+    "key-store": "create list update describe connect disconnect delete",
+    "kubernetes": "run-plugin init-pod",
+    "node": "run join create-token remove ready",
+    "recovery-key": "status create",
+    "region": "init recover restore confirm-restore transfer-leader confirm-time",
+    "region address": "set show unset",
+    "region archive": "release stop",
+    "region authority": "renew status",
+    "region domain-key": "rotate status",
+    "region link": "offer accept list update confirm remove",
+    "seal": "list test change",
+    "service": "create list allow remove",
+    "test": "bench simulate torture",
 }
+"""The commands of release 0.4.0, by noun. Never add to them."""
 
-REGION_DRY_RUNS: Final = (
-    "key disable", "key schedule-deletion", "key delete-material", "key disable-rotation", "key put-policy",
-    "key untag", "alias update", "alias delete", "grant revoke", "grant retire", "key-store disconnect",
-    "key-store delete", "iam user delete", "iam role delete", "iam group delete", "iam group remove",
-    "iam role trust", "iam policy put", "iam policy delete", "iam managed-policy detach",
-    "iam managed-policy delete", "iam access-key deactivate", "iam access-key delete", "iam session revoke",
-    "iam oidc-provider delete", "iam oidc-provider remove-audience", "iam issuer deregister", "service remove",
-    "access-key deactivate", "account organisation remove", "iam managed-policy update",
-    "iam managed-policy set-default", "node remove",
-)  # fmt: skip
-HSM_DRY_RUNS: Final = (
-    "hsm zeroise", "hsm cluster-key delete", "hsm service-user delete", "hsm user delete", "hsm user delete-key",
-    "hsm key delete", "hsm user revoke", "hsm kmip-cert revoke", "hsm remove", "hsm key unshare",
-)  # fmt: skip
-"""The released commands to which destructive/ adds --dry-run."""
 
-ADDED_FLAGS: Final = {
-    **dict.fromkeys((*REGION_DRY_RUNS, *HSM_DRY_RUNS), ("--dry-run",)),
-    "key list": ("--sort", "--unused-days", "--used-days"),
-    **dict.fromkeys(("region confirm-time", "region link remove", "key promote", "key drop-replica"), ("--dry-run",)),
-    "audit query": ("--resource", "--hide-console-reads", "--dir", "--endpoints", "--region", "--timeout"),
-    "hsm key import": ("--hmac",),
-    "hsm pkcs11 setup": ("--client-library",),
-    "hsm remove": ("--forget",),
-    "region init": ("--custodian",),
-}
-"""New flags of released commands that would otherwise make a released abbreviation ambiguous."""
-ADDED_IN_0_5: Final = {
-    **dict.fromkeys(("audit usage", "audit verify"), ("--env-file",)),
-    "audit query": ("--env-file", "--custody"),
-    **dict.fromkeys(
-        ("hsm init", "hsm join"), ("--node", "--az", "--address", "--seal", "--kmip-address", "--s3-url", "--env-file")
-    ),
-    "region confirm-restore": ("--env-file", "--approvals"),
-    **dict.fromkeys(
-        ("access-key create", "node create-token", "iam issuer register", "service create"), ("--approvals",)
-    ),
-    **dict.fromkeys(
-        ("region link offer", "region link accept", "region link update", "key readmit-replica"), ("--approvals",)
-    ),
-    **dict.fromkeys(("region restore", "backup create", "backup verify"), ("--env-file", "--hidden-versions")),
-    "hsm restore": ("--env-file", "--member", "--node", "--az", "--address", "--seal", "--kmip-address"),
-    "hsm backup verify": ("--env-file", "--member"),
-    **dict.fromkeys(("key replicate", "key set-primary"), ("--dry-run",)),
-    "setup": (
-        "--restore",
-        "--region",
-        "--shares-file",
-        "--until",
-        "--lose-later-keys",
-        "--partial",
-        "--trust-log",
-        "--hidden-versions",
-    ),
-}
-"""The same for release 0.5.0. These also give way to `ADDED_FLAGS`, which release 0.4.0 had."""
-ADDED_IN_0_6: Final = {"audit query": ("--by-role", "--no-summaries"), "audit usage": ("--no-summaries",)}
-"""The same for release 0.6.0."""
-
-NEW_COMMANDS: Final = frozenset(
-    {
-        "audit summarise",
-        "hsm device adopt",
-        "hsm device test",
-        "key accept-single-copy",
-        "key take-back",
-        "node list-tokens",
-        "node revoke-token",
-        "region compare",
-        "region archive acknowledge",
-        "region check-standby",
-        "region switchover",
-        "region custody",
-        "region quorum new-key",
-        "region quorum approve",
-        "region quorum set",
-        "region quorum off",
-        "region quorum show",
-        "region quorum collect",
-        "region quorum recover",
-        "hsm backup enable",
-        "hsm backup off",
-    }
-)
-"""The commands that were added after release 0.4.0. They accept no abbreviated flags, so a new flag breaks nothing."""
+def accepts_abbreviations(command: str) -> bool:
+    """Only the commands of release 0.4.0 accept abbreviated flags. In later ones, a new flag can break no script."""
+    noun, _, verb = command.rpartition(" ")
+    return verb in _VERBS_OF_0_4.get(noun, "").split()

@@ -8,16 +8,8 @@ from typing import Any, Final, NoReturn
 
 from keycluster.cli.common.arguments import real_number, whole_number
 from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.examples import examples_of
-from keycluster.cli.old_spellings import (
-    ADDED_FLAGS,
-    ADDED_IN_0_5,
-    ADDED_IN_0_6,
-    IMPLIED_VERBS,
-    NEW_COMMANDS,
-    RENAMED_COMMANDS,
-    RENAMED_FLAGS,
-)
+from keycluster.cli.common.traits import ParserWithTraits, examples_of, traits_of
+from keycluster.cli.old_spellings import IMPLIED_VERBS, RENAMED_COMMANDS, accepts_abbreviations
 
 LEADING_OPTIONS: Final = {"--dir": 1, "--endpoints": 1, "--region": 1, "--timeout": 1, "--json": 0}
 """The options that may precede the command, and the number of values that each takes."""
@@ -42,6 +34,14 @@ def all_commands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argpars
         yield from all_commands(inner)
 
 
+def commands_with(parser: argparse.ArgumentParser, trait: str) -> dict[str, argparse.ArgumentParser]:
+    """Returns the commands and nouns at or below `parser` that declare a trait, by their full names."""
+    found = {_name(parser): parser} if traits_of(parser).get(trait) else {}
+    for inner in subcommands(parser).values():
+        found |= commands_with(inner, trait)
+    return found
+
+
 def top_level_word(command_line: Sequence[str]) -> str:
     """Returns the current spelling of the first word after `help` and the leading options, or "" if there is none."""
     rest = list(command_line)
@@ -50,7 +50,7 @@ def top_level_word(command_line: Sequence[str]) -> str:
     return RENAMED_COMMANDS.get(rest[0], rest[0]).partition(" ")[0] if rest else ""
 
 
-class Parser(argparse.ArgumentParser):
+class Parser(ParserWithTraits):
     """Reports a wrong command line in one line, or as JSON if --json is given."""
 
     asks_for_json = False
@@ -65,7 +65,7 @@ class Parser(argparse.ArgumentParser):
         raise SystemExit(2)
 
     def format_help(self) -> str:
-        examples = "".join(f"  {line}\n" for line in examples_of(_name(self)))
+        examples = "".join(f"  {line}\n" for line in examples_of(self))
         return super().format_help() + (examples and f"\nexamples:\n{examples}")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -94,13 +94,23 @@ class Parser(argparse.ArgumentParser):
 
     def _get_option_tuples(self, option_string: str) -> Any:
         """Prefers released spellings, so that a new spelling doesn't make a working abbreviation ambiguous."""
-        if _name(self) in NEW_COMMANDS and option_string.startswith("--"):
+        if option_string.startswith("--") and not subcommands(self) and not accepts_abbreviations(_name(self)):
             return []
         matches = super()._get_option_tuples(option_string)
-        for added in (ADDED_IN_0_6, ADDED_IN_0_5):
-            matches = [match for match in matches if match[1] not in added.get(_name(self), ())] or matches
-        new_spellings = (*RENAMED_FLAGS.get(_name(self), {}).values(), *ADDED_FLAGS.get(_name(self), ()))
-        return [match for match in matches if match[1] not in new_spellings] or matches
+        oldest = min((self._release_of(match[1]) for match in matches), default=None)
+        return [match for match in matches if self._release_of(match[1]) == oldest]
+
+    def _release_of(self, flag: str) -> tuple[int, ...]:
+        """Returns the release that added a flag to this command, or () if the command has always had it."""
+        for release, flags in self.traits.get("added_flags", {}).items():
+            if flag in flags:
+                return tuple(map(int, release.split(".")))
+        # Unless the command says otherwise, a trait's flag is as old as the trait.
+        if flag == "--approvals" and self.traits.get("custody"):
+            return (0, 5)
+        if flag == "--dry-run" and self.traits.get("destructive"):
+            return (0, 4)
+        return (0, 4) if flag in self.traits.get("renamed_flags", {}).values() else ()
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is None or value in action.choices:
@@ -126,10 +136,6 @@ class RootParser(Parser):
     groups: "list[tuple[str, list[argparse.Action]]]"
     complete_words: set[str]
     """The top-level words whose commands have all been added. The others serve only for this parser's help."""
-
-    def built_commands(self, names: Iterable[str]) -> Iterator[tuple[str, argparse.ArgumentParser]]:
-        """Yields the name and the parser of each named command that is below one of `complete_words`."""
-        return ((name, find_command(self, name)) for name in names if name.split()[0] in self.complete_words)
 
     def format_help(self) -> str:
         formatter = self._get_formatter()

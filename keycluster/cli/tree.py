@@ -7,10 +7,10 @@ from typing import Any, Final, NoReturn
 
 from keycluster.cli.common.connection import add_approvals_option
 from keycluster.cli.common.nouns import SUMMARIES
+from keycluster.cli.common.traits import traits_of
 from keycluster.cli.destructive import mark_destructive_commands
 from keycluster.cli.linux_only import mark_server_commands
-from keycluster.cli.old_spellings import RENAMED_FLAGS
-from keycluster.cli.parser import Parser, RootParser, top_level_word
+from keycluster.cli.parser import Parser, RootParser, commands_with, top_level_word
 
 DESCRIPTION: Final = (
     "A self-hosted key management service, compatible with AWS KMS. To try it, run `keycluster dev --dir DIR`."
@@ -73,14 +73,6 @@ MODULES: Final = {
     "testing.torture_command": ("test",),
 }
 """The modules that add commands, and the top-level words below which they do. A noun lists its verbs in this order."""
-CUSTODY_COMMANDS: Final = (
-    "access-key create", "node create-token", "recovery-key create", "key take-back", "key readmit-replica",
-    "region link offer", "region link accept", "region link update", "region link confirm", "iam issuer register",
-    "service create", "account organisation add", "account organisation remove", "region address set",
-    "region confirm-time", "region confirm-restore", "region archive release", "region archive stop",
-    "region quorum set", "region quorum off",
-)  # fmt: skip
-"""The commands that a region's quorum must approve."""
 
 
 class _Version(argparse.Action):
@@ -110,15 +102,20 @@ def build_parser(command_line: Sequence[str] | None = None) -> RootParser:
             commands.add_parser(word, help=summary)
     entries = {entry.dest: entry for entry in commands._choices_actions}
     parser.groups = [(title, [entries[word] for word in words]) for title, words in GROUPS.items()]
-    for name, command in parser.built_commands(RENAMED_FLAGS):
+    _apply_traits(parser)
+    return parser
+
+
+def _apply_traits(root: RootParser) -> None:
+    """Runs once the commands are complete, because traits refer to their flags and wrap their `run`."""
+    for command in commands_with(root, "renamed_flags").values():
         # Only parsing uses this index. Help and completion read each action's own flags.
         index = command._option_string_actions
-        index.update({old: index[new] for old, new in RENAMED_FLAGS[name].items()})
-    for _, command in parser.built_commands(CUSTODY_COMMANDS):
+        index.update({old: index[new] for old, new in traits_of(command)["renamed_flags"].items()})
+    for command in commands_with(root, "custody").values():
         add_approvals_option(command)
-    mark_destructive_commands(parser)
-    mark_server_commands(parser)
-    return parser
+    mark_destructive_commands(root)
+    mark_server_commands(root)
 
 
 def _needed_words(command_line: Sequence[str]) -> set[str]:

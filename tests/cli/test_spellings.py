@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from keycluster.cli.main import main
-from keycluster.cli.old_spellings import RENAMED_COMMANDS, RENAMED_FLAGS
-from keycluster.cli.parser import Parser, all_commands, find_command, subcommands
+from keycluster.cli.old_spellings import RENAMED_COMMANDS
+from keycluster.cli.parser import Parser, all_commands, commands_with, find_command, subcommands
 from keycluster.cli.tree import build_parser
 
 ROOT = build_parser()
@@ -45,7 +45,8 @@ def test_old_spellings_are_hidden(capsys):
     for old in RENAMED_COMMANDS:
         with pytest.raises(KeyError):
             find_command(ROOT, old)
-    for name, flags in RENAMED_FLAGS.items():
+    for name, command in commands_with(ROOT, "renamed_flags").items():
+        flags = command.traits["renamed_flags"]
         assert not set(flags) & set(re.findall(r"--[a-z-]+", COMMANDS[name].format_help()))
     main(["completion", "bash"])
     assert not re.findall(r"kubernetes-kms|kmip-certs|--open\b|--from\b", capsys.readouterr().out)

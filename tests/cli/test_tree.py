@@ -6,7 +6,7 @@ import pytest
 
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.old_spellings import RENAMED_COMMANDS
-from keycluster.cli.parser import all_commands, find_command, top_level_word
+from keycluster.cli.parser import Parser, all_commands, find_command, top_level_word
 from keycluster.cli.tree import build_parser
 
 WHOLE = build_parser()
@@ -35,3 +35,12 @@ def test_the_branch_is_the_one_that_the_parser_chooses(before: str) -> None:
     for command in (*SUMMARIES, *RENAMED_COMMANDS):
         words = [*before.split(), *command.split()]
         assert top_level_word(words) == WHOLE._normalised(words)[0][0]
+
+
+def test_a_new_command_accepts_no_abbreviated_flags(capsys: pytest.CaptureFixture[str]) -> None:
+    command = Parser(prog="keycluster key polish")
+    command.add_argument("--thoroughly", action="store_true")
+    assert command.parse_args(["--thoroughly"]).thoroughly
+    with pytest.raises(SystemExit):
+        command.parse_args(["--thorough"])
+    assert "did you mean `--thoroughly`?" in capsys.readouterr().err

@@ -11,8 +11,7 @@ import pytest
 from keycluster import KeyClient, SyncKeyClient, errors, read_endpoints
 from keycluster.cli.destructive import in_hsms, in_region
 from keycluster.cli.main import main
-from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
-from keycluster.cli.parser import all_commands
+from keycluster.cli.parser import all_commands, commands_with
 from keycluster.cli.tree import build_parser
 from keycluster.reports.impacts import PERMANENT
 from tests.support.policy_region import allow, policy
@@ -145,9 +144,11 @@ def test_every_destructive_command_has_a_dry_run():
     for name, parser in all_commands(build_parser()):
         if any(verb in name.split()[-1] for verb in VERBS) and name != "key cancel-deletion":
             assert "--dry-run" in parser._option_string_actions, name
-    assert (set(in_region.LOOKUPS), set(in_hsms.COMMANDS)) == (set(REGION_DRY_RUNS), set(HSM_DRY_RUNS))
+    destructive = set(commands_with(build_parser(), "destructive"))
+    of_hsms = {name for name in destructive if name.startswith("hsm ")}
+    assert (set(in_region.LOOKUPS), set(in_hsms.COMMANDS)) == (destructive - of_hsms, of_hsms)
     lines = [*OTHERS, *(line for line, _ in UNDOABLE)]
-    assert [name for name in REGION_DRY_RUNS if not any(line.startswith(f"{name} ") for line in lines)] == []
+    assert [name for name in in_region.LOOKUPS if not any(line.startswith(f"{name} ") for line in lines)] == []
 
 
 @pytest.mark.parametrize("line", [*OTHERS, *(line for line, _ in UNDOABLE)])

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from keycluster.cli.tree import CUSTODY_COMMANDS
+from keycluster.cli.parser import commands_with
+from keycluster.cli.tree import build_parser
 from tests.support.officers import officer_options, run_approved
 from tests.support.region.machines import Machines
 from tests.support.site.page import PAGES
@@ -17,7 +18,9 @@ from tests.support.waiting import wait_for
 
 def test_the_guide_names_each_command_that_needs_approval():
     cells = re.findall(r"^\| (`.*?) \|", PAGES["custody"], re.MULTILINE)
-    for command in CUSTODY_COMMANDS:
+    commands = commands_with(build_parser(), "custody")
+    assert commands
+    for command in commands:
         noun, _, verb = command.rpartition(" ")
         assert any(f"`{noun} " in cell and f"{verb}`" in cell for cell in cells), command
 

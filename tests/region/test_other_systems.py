@@ -9,7 +9,8 @@ import time
 import pytest
 
 from keycluster import SyncKeyClient
-from keycluster.cli.linux_only import SERVER_COMMANDS
+from keycluster.cli.parser import commands_with
+from keycluster.cli.tree import build_parser
 from tests.support.officers import officer_options
 from tests.support.other_systems import PLATFORMS, command
 from tests.support.paths import TESTS
@@ -67,13 +68,26 @@ CLIENT_LINES = (
     "doctor --ignore zones --ignore theft --ignore backups --ignore trail --ignore address --ignore disks",
     "completion zsh",
 )
-SERVER_LINES = (
-    "dev --processes 2", "node --config c", "init --config c --endpoints e", "join --config c --token-file t",
-    "recover --config c", "restore b --config c --endpoints e", "config check c", "seal change --config c --key-file k",
-    "access-key recover --config c --save s", "hsm status --tenant t", "bench", "simulate --core", "torture --dir d",
-    "kubernetes-kms --key k --socket s", "kubernetes-init --settings s --pod p --host h", "setup", "key take-back b",
-    "region quorum recover --config c --threshold 1 --officer a=a",
-)  # fmt: skip
+SERVER_LINES = {
+    "dev": "dev --processes 2",
+    "node run": "node --config c",
+    "region init": "init --config c --endpoints e",
+    "node join": "join --config c --token-file t",
+    "region recover": "recover --config c",
+    "region restore": "restore b --config c --endpoints e",
+    "config": "config check c",
+    "seal": "seal change --config c --key-file k",
+    "access-key recover": "access-key recover --config c --save s",
+    "hsm": "hsm status --tenant t",
+    "test bench": "bench",
+    "test simulate": "simulate --core",
+    "test torture": "torture --dir d",
+    "kubernetes run-plugin": "kubernetes-kms --key k --socket s",
+    "kubernetes init-pod": "kubernetes-init --settings s --pod p --host h",
+    "setup": "setup",
+    "key take-back": "key take-back b",
+    "region quorum recover": "region quorum recover --config c --threshold 1 --officer a=a",
+}
 USE_CLIENTS = """
 import asyncio, sys
 import keycluster
@@ -125,8 +139,9 @@ def test_client_commands_work(system, region, tmp_path):
 
 
 def test_server_commands_say_that_they_need_linux(system, tmp_path):
-    results = json.loads(run(system, RUN_LINES, *SERVER_LINES, cwd=tmp_path))
-    for name, (_, status, errors) in zip(SERVER_COMMANDS, results, strict=True):
+    assert set(SERVER_LINES) == set(commands_with(build_parser(), "needs_linux"))
+    results = json.loads(run(system, RUN_LINES, *SERVER_LINES.values(), cwd=tmp_path))
+    for name, (_, status, errors) in zip(SERVER_LINES, results, strict=True):
         assert status in (1, 2)
         if (name, system) == ("dev", "macOS"):
             assert "several processes per node need Linux" in errors

@@ -45,7 +45,7 @@ def test_abbreviated_flags_are_still_unambiguous_and_new_commands_have_none():
             if len(meant) == 1:
                 assert [match[0] for match in command._get_option_tuples(prefix)] == meant, (shortest, prefix)
     for name, command in all_commands(root):
-        assert command in released_flags or not command._get_option_tuples("--hel"), f"add {name} to NEW_COMMANDS"
+        assert command in released_flags or not command._get_option_tuples("--hel"), f"{name} accepts abbreviations"
 
 
 @pytest.mark.parametrize("name", sorted({name for interface in RELEASED.values() for name in interface["imports"]}))

@@ -20,7 +20,13 @@ WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or s
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     grants = noun(commands, "grant")
-    create = region_command(grants, "create", "grant a principal operations on a key, and print the grant id", _create)
+    create = region_command(
+        grants,
+        "create",
+        "grant a principal operations on a key, and print the grant id",
+        _create,
+        examples=["alias/app user/alice --allow Decrypt"],
+    )
     create.add_argument("key", metavar="KEY", help=KEY_HELP)
     create.add_argument("who", metavar="WHO", help=WHO)
     create.add_argument(
@@ -41,10 +47,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     create.add_argument("--exact-context", action="store_true", help="allow no other pairs in the encryption context")
     listed = region_command(grants, "list", "list a key's grants", _list)
     listed.add_argument("key", metavar="KEY", help=KEY_HELP)
-    revoke = region_command(grants, "revoke", "revoke a grant, with immediate effect on all nodes", _revoke)
+    revoke = region_command(
+        grants, "revoke", "revoke a grant, with immediate effect on all nodes", _revoke, destructive=True
+    )
     revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
     revoke.add_argument("grant_id", metavar="ID", help="the grant id")
-    retire = region_command(grants, "retire", "retire a grant, as its grantee or retiring principal", _retire)
+    retire = region_command(
+        grants, "retire", "retire a grant, as its grantee or retiring principal", _retire, destructive=True
+    )
     retire.add_argument("key", metavar="KEY", help=KEY_HELP)
     retire.add_argument("grant_id", metavar="ID", help="the grant id")
 

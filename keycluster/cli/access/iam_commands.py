@@ -18,6 +18,7 @@ from keycluster.cli.access import (
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.new_credentials import add_file_options
 from keycluster.cli.common.nouns import SUMMARIES
+from keycluster.cli.common.traits import Traits
 
 DESCRIPTION: Final = (
     "Manages IAM users, roles and policies, which work as in AWS. See docs/access/policies.md for examples."
@@ -54,18 +55,37 @@ def _group(
 
 def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     create = region_command(
-        keys, "create", "create an access key; its secret is shown only once", iam_credentials.create_access_key
+        keys,
+        "create",
+        "create an access key; its secret is shown only once",
+        iam_credentials.create_access_key,
+        examples=["--user alice --save alice.json"],
     )
     add_file_options(create)
     listed = region_command(
         keys, "list", "list a user's access keys with their last use", iam_credentials.list_access_keys
     )
     others = [
-        region_command(keys, name, help_text, run)
-        for name, help_text, run in (
-            ("deactivate", "deactivate an access key, and revoke its sessions", iam_credentials.deactivate_access_key),
-            ("activate", "reactivate an access key, but not its sessions", iam_credentials.activate_access_key),
-            ("delete", "delete an access key, and revoke its sessions", iam_credentials.delete_access_key),
+        region_command(keys, name, help_text, run, **traits)
+        for name, help_text, run, traits in (
+            (
+                "deactivate",
+                "deactivate an access key, and revoke its sessions",
+                iam_credentials.deactivate_access_key,
+                Traits(destructive=True),
+            ),
+            (
+                "activate",
+                "reactivate an access key, but not its sessions",
+                iam_credentials.activate_access_key,
+                Traits(),
+            ),
+            (
+                "delete",
+                "delete an access key, and revoke its sessions",
+                iam_credentials.delete_access_key,
+                Traits(destructive=True),
+            ),
         )
     ]
     for parser in others:
@@ -83,6 +103,7 @@ def _add_sessions(sessions: "argparse._SubParsersAction[argparse.ArgumentParser]
         "revoke one session, or all sessions of a role",
         iam_sessions.revoke,
         description=REVOKE_DESCRIPTION,
+        destructive=True,
     )
     which = revoke.add_mutually_exclusive_group(required=True)
     which.add_argument("access_key_id", nargs="?", metavar="ID", help="the session's access key id (ASIA…)")

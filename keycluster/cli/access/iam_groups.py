@@ -17,8 +17,8 @@ def add_to(groups: "argparse._SubParsersAction[argparse.ArgumentParser]") -> Non
     describe = region_command(groups, "describe", "show a group with its users and policies", _describe)
     update = region_command(groups, "update", "change a group's name or path", _update)
     add = region_command(groups, "add", "add a user to a group", _add)
-    remove = region_command(groups, "remove", "remove a user from a group", _remove)
-    delete = region_command(groups, "delete", "delete a group", _delete)
+    remove = region_command(groups, "remove", "remove a user from a group", _remove, destructive=True)
+    delete = region_command(groups, "delete", "delete a group", _delete, destructive=True)
     for parser in (create, describe, update, add, remove, delete):
         parser.add_argument("name", metavar="NAME", help="the group name")
     update.add_argument("--name", dest="new_name", metavar="NEW", help="the new name")

@@ -36,12 +36,12 @@ ROLE_DESCRIPTION: Final = (
 
 
 def add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    create = region_command(users, "create", "create a user without permissions", create_user)
+    create = region_command(users, "create", "create a user without permissions", create_user, examples=["alice"])
     region_command(users, "list", "list the account's users", list_users)
     describe = region_command(users, "describe", "show a user with its policies, groups and access keys", describe_user)
     update = region_command(users, "update", "change a user's name, path or permissions boundary", update_user)
     add_tag_commands(users, "user", partial(_call_tagging, "user"))
-    delete = region_command(users, "delete", "delete a user", delete_user)
+    delete = region_command(users, "delete", "delete a user", delete_user, destructive=True)
     for parser in (create, describe, update, delete):
         parser.add_argument("name", metavar="NAME", help="the user name")
     update.add_argument("--name", dest="new_name", metavar="NEW", help="the new name; access keys stay valid")
@@ -163,12 +163,13 @@ def add_roles(roles: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "replace a role's trust policy",
         change_trust,
         description=f"Replaces a role's trust policy. {ROLE_DESCRIPTION}",
+        destructive=True,
     )
     update = region_command(
         roles, "update", "change a role's description, session duration or permissions boundary", update_role
     )
     add_tag_commands(roles, "role", partial(_call_tagging, "role"))
-    delete = region_command(roles, "delete", "delete a role and revoke its sessions", delete_role)
+    delete = region_command(roles, "delete", "delete a role and revoke its sessions", delete_role, destructive=True)
     for parser in (create, describe, trust, update, delete):
         parser.add_argument("name", metavar="NAME", help="the role name")
     create.add_argument("--path", metavar="/PATH/", help="the path in the role's ARN")

@@ -26,7 +26,13 @@ REGISTER_DESCRIPTION: Final = (
 
 def add_commands(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = region_command(
-        issuers, "register", "accept an issuer's tokens, or update it", register, description=REGISTER_DESCRIPTION
+        issuers,
+        "register",
+        "accept an issuer's tokens, or update it",
+        register,
+        description=REGISTER_DESCRIPTION,
+        custody=True,
+        renamed_flags={"--keys": "--jwks"},
     )
     parser.add_argument("url", metavar="URL", help="the issuer URL, as in the `iss` claim of its tokens")
     parser.add_argument(
@@ -61,7 +67,9 @@ def add_commands(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]")
         "--bearer-token-file", type=Path, metavar="FILE", help="a token for an issuer that requires authentication"
     )
     region_command(issuers, "list", "list the region's issuers, with their keys' fingerprints", list_issuers)
-    parser = region_command(issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", deregister)
+    parser = region_command(
+        issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", deregister, destructive=True
+    )
     parser.add_argument("url", metavar="URL", help="the issuer URL")
 
 

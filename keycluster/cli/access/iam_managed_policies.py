@@ -43,12 +43,16 @@ def add_to(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     listed.add_argument("--aws", action="store_true", help="list AWS's managed policies instead")
     describe = region_command(policies, "describe", "show a policy with its versions and holders", _describe)
     show = region_command(policies, "show", "print a policy's document", _show)
-    update = region_command(policies, "update", "replace a policy's document", _update, description=UPDATE_DESCRIPTION)
-    set_default = region_command(policies, "set-default", "put another version into effect", _set_default)
+    update = region_command(
+        policies, "update", "replace a policy's document", _update, description=UPDATE_DESCRIPTION, destructive=True
+    )
+    set_default = region_command(
+        policies, "set-default", "put another version into effect", _set_default, destructive=True
+    )
     attach = region_command(policies, "attach", "attach a policy to a user, role or group", _attach)
-    detach = region_command(policies, "detach", "detach a policy from a user, role or group", _detach)
+    detach = region_command(policies, "detach", "detach a policy from a user, role or group", _detach, destructive=True)
     add_tag_commands(policies, "policy", _call_tagging)
-    delete = region_command(policies, "delete", "delete a policy, or one of its versions", _delete)
+    delete = region_command(policies, "delete", "delete a policy, or one of its versions", _delete, destructive=True)
     for parser in (describe, show, update, set_default, attach, detach, delete):
         parser.add_argument("name", metavar="POLICY", help=POLICY)
     for parser in (create, update):

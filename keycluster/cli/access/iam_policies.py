@@ -14,9 +14,18 @@ if TYPE_CHECKING:
 
 
 def add_to(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    put = region_command(policies, "put", "add a policy to a user, role or group, or replace it", put_policy)
+    put = region_command(
+        policies,
+        "put",
+        "add a policy to a user, role or group, or replace it",
+        put_policy,
+        destructive=True,
+        examples=["use-app --user alice --allow kms:Encrypt,kms:Decrypt --on alias/app"],
+    )
     show = region_command(policies, "show", "print a policy", show_policy)
-    delete = region_command(policies, "delete", "delete a policy from a user, role or group", delete_policy)
+    delete = region_command(
+        policies, "delete", "delete a policy from a user, role or group", delete_policy, destructive=True
+    )
     listed = region_command(policies, "list", "list the inline policies of a user, role or group", list_policies)
     for parser in (put, show, delete):
         parser.add_argument("name", metavar="NAME", help="the policy name")

@@ -2,12 +2,13 @@
 
 import argparse
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import Output, printable, when
 from keycluster.cli.common.policy_documents import whose_account
+from keycluster.cli.common.traits import Traits
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -22,8 +23,10 @@ CREATE_DESCRIPTION: Final = (
 
 
 def add_commands(providers: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    def command(name: str, help_text: str, run: Callable[..., None], description: str = "") -> argparse.ArgumentParser:
-        parser = region_command(providers, name, help_text, run, description=description)
+    def command(
+        name: str, help_text: str, run: Callable[..., None], description: str = "", **traits: Unpack[Traits]
+    ) -> argparse.ArgumentParser:
+        parser = region_command(providers, name, help_text, run, description=description, **traits)
         parser.add_argument("url", metavar="URL", help="the issuer URL" + ("" if run is create else ", or the ARN"))
         return parser
 
@@ -39,13 +42,13 @@ def add_commands(providers: "argparse._SubParsersAction[argparse.ArgumentParser]
     command("describe", "show a provider's audiences and tags", describe)
     parser = command("add-audience", "accept one more audience", add_audience)
     parser.add_argument("audience", metavar="AUD", help="the audience, which IAM calls a client id")
-    parser = command("remove-audience", "stop accepting an audience", remove_audience)
+    parser = command("remove-audience", "stop accepting an audience", remove_audience, destructive=True)
     parser.add_argument("audience", metavar="AUD", help="the audience, which IAM calls a client id")
     parser = command("tag", "add or replace a provider's tags", tag)
     parser.add_argument("tags", nargs="+", metavar="KEY=VALUE", help="the tags to set")
     parser = command("untag", "remove tags from a provider", untag)
     parser.add_argument("tag_keys", nargs="+", metavar="TAG", help="the keys of the tags to remove")
-    command("delete", "delete a provider, so that the account rejects the issuer's tokens", delete)
+    command("delete", "delete a provider, so that the account rejects the issuer's tokens", delete, destructive=True)
 
 
 def create(options: argparse.Namespace, output: Output) -> None:

@@ -18,12 +18,17 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         .add_parser("organisation", help="group accounts for policies with aws:PrincipalOrgID")
         .add_subparsers(title="commands", metavar="COMMAND", required=True)
     )
-    add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add)
+    add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add, custody=True)
     add.add_argument("organisation", metavar="ORGANISATION", help="the id that policies use, such as o-a1b2c3d4e5")
     add.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")
     add.add_argument("--path", help="the account's unit, for aws:PrincipalOrgPaths, such as r-ab12/ou-ab12-11111111")
     remove = region_command(
-        organisations, "remove", "remove an account from its organisation (operators only)", _remove
+        organisations,
+        "remove",
+        "remove an account from its organisation (operators only)",
+        _remove,
+        custody=True,
+        destructive=True,
     )
     remove.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")
     region_command(organisations, "list", "list the accounts that are in organisations (operators only)", _list)

@@ -15,13 +15,15 @@ if TYPE_CHECKING:
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     services = noun(commands, "service")
-    create = region_command(services, "create", "register a service and print its access key (operators only)", _create)
+    create = region_command(
+        services, "create", "register a service and print its access key (operators only)", _create, custody=True
+    )
     create.add_argument("name", metavar="NAME", help="2 to 32 lowercase letters and digits, such as objects")
     create.add_argument("--account", metavar="DIGITS", help="the service's own account (default: a new one)")
     add_file_options(create)
     region_command(services, "list", "list the region's services (operators only)", _list)
     allow = region_command(services, "allow", "let a service use this account's keys, including a managed key", _allow)
-    remove = region_command(services, "remove", "revoke a service's access to this account", _remove)
+    remove = region_command(services, "remove", "revoke a service's access to this account", _remove, destructive=True)
     for parser in (allow, remove):
         parser.add_argument("name", metavar="NAME", help="the service name")
 

@@ -38,7 +38,21 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search the delivered audit records"
-    parser = commands.add_parser("query", help=help_text, description=f"{help_text}. See docs/audit/search.md.")
+    parser = commands.add_parser(
+        "query",
+        help=help_text,
+        description=f"{help_text}. See docs/audit/search.md.",
+        examples=[
+            "--key alias/orders --operation Decrypt --since 7d --by-caller",
+            "demo/objects --since 24h --refused",
+        ],
+        renamed_flags={"--from": "--since", "--to": "--until"},
+        added_flags={
+            "0.4": ["--resource", "--hide-console-reads", "--dir", "--endpoints", "--region", "--timeout"],
+            "0.5": ["--env-file", "--custody"],
+            "0.6": ["--by-role", "--no-summaries"],
+        },
+    )
     add_places_or_region(parser)
     which = parser.add_argument_group("filters", "A record must match all filters.")
     which.add_argument(

@@ -30,7 +30,10 @@ FORMULA: Final = "=+-@"
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "report an account's monthly usage and its cost"
     parser = noun(commands, "audit").add_parser(
-        "usage", help=help_text, description=f"{help_text}. See docs/audit/usage.md."
+        "usage",
+        help=help_text,
+        description=f"{help_text}. See docs/audit/usage.md.",
+        added_flags={"0.5": ["--env-file"], "0.6": ["--no-summaries"]},
     )
     add_places_or_region(parser)
     parser.add_argument(

@@ -10,13 +10,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from keycluster.cli.common.arguments import moment_of, whole_number
 from keycluster.cli.common.connection import add_connection_options, endpoints_file, read_region, with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cli.common.trail_files import MISTAKEN, add_places, listing, open_sources
+from keycluster.cli.common.traits import Traits
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
@@ -49,7 +50,15 @@ SERVE_DESCRIPTION: Final = (
 
 
 def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    verify = _command(audit, "verify", "verify that no record is missing or modified", VERIFY_DESCRIPTION, _verify)
+    verify = _command(
+        audit,
+        "verify",
+        "verify that no record is missing or modified",
+        VERIFY_DESCRIPTION,
+        _verify,
+        examples=["s3://trail --head head.json"],
+        added_flags={"0.5": ["--env-file"]},
+    )
     _add_files(verify)
     verify.add_argument("--head", metavar="FILE", help="earlier output of `audit head`, or - for standard input")
     verify.add_argument(
@@ -75,8 +84,9 @@ def _command(
     help_text: str,
     description: str,
     run: Callable[[argparse.Namespace, Output], int | None],
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
-    parser = audit.add_parser(name, help=help_text, description=description)
+    parser = audit.add_parser(name, help=help_text, description=description, **traits)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.set_defaults(run=run)
     return parser

@@ -21,9 +21,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     archive = noun(commands, "region").add_parser("archive", help="override or end the continuous archive")
     verbs = archive.add_subparsers(title="commands", metavar="COMMAND", required=True)
     region_command(
-        verbs, "release", "use key material that isn't archived yet", _release, description=RELEASE_DESCRIPTION
+        verbs,
+        "release",
+        "use key material that isn't archived yet",
+        _release,
+        description=RELEASE_DESCRIPTION,
+        custody=True,
     )
-    region_command(verbs, "stop", "end the archive", _stop, description=STOP_DESCRIPTION)
+    region_command(verbs, "stop", "end the archive", _stop, description=STOP_DESCRIPTION, custody=True)
     region_command(verbs, "acknowledge", "end the warnings about lost writes, a copy or a repair", _acknowledge)
 
 

@@ -48,7 +48,12 @@ RESTORE_DESCRIPTION: Final = (
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     _add_backup(commands)
     restore = noun(commands, "region").add_parser(
-        "restore", help="create a new region from an archive or a backup", description=RESTORE_DESCRIPTION
+        "restore",
+        help="create a new region from an archive or a backup",
+        description=RESTORE_DESCRIPTION,
+        needs_linux=True,
+        examples=["region.backup --config node.toml --endpoints operator.json"],
+        added_flags={"0.5": ["--env-file", "--hidden-versions"]},
     )
     restore.add_argument(
         "backup",
@@ -82,7 +87,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         recovery_key, "status", "show the recovery key's id and the last verified backup", _recovery_key_status
     )
     create = region_command(
-        recovery_key, "create", "create the region's recovery key and show its shares once", _create_recovery_key
+        recovery_key,
+        "create",
+        "create the region's recovery key and show its shares once",
+        _create_recovery_key,
+        custody=True,
     )
     add_share_options(create)
     create.add_argument(
@@ -94,7 +103,15 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     group = noun(commands, "backup")
-    create = region_command(group, "create", "back up a region", _backup, description=CREATE_DESCRIPTION)
+    create = region_command(
+        group,
+        "create",
+        "back up a region",
+        _backup,
+        description=CREATE_DESCRIPTION,
+        examples=["region.backup", "--to s3://backups --every 24 --keep 14"],
+        added_flags={"0.5": ["--env-file", "--hidden-versions"]},
+    )
     create.usage = "%(prog)s (FILE | --to PLACE) [--env-file FILE] [options]"
     create.add_argument("words", nargs="*", metavar="FILE", help="the backup file to write")
     create.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
@@ -116,7 +133,15 @@ def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]")
         metavar="N",
         help="with --to: keep this region's newest N backups and delete its older ones",
     )
-    verify = region_command(group, VERIFY, "check a backup or an archive, and show its region and time", _backup)
+    verify = region_command(
+        group,
+        VERIFY,
+        "check a backup or an archive, and show its region and time",
+        _backup,
+        examples=["region.backup --decrypt"],
+        renamed_flags={"--open": "--decrypt"},
+        added_flags={"0.5": ["--env-file", "--hidden-versions"]},
+    )
     verify.add_argument(
         "words",
         nargs=1,

@@ -56,7 +56,15 @@ DESCRIPTION: Final = (
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "replay revocations since the backup, and re-enable older access keys"
-    parser = region_command(noun(commands, "region"), "confirm-restore", help_text, _run, description=DESCRIPTION)
+    parser = region_command(
+        noun(commands, "region"),
+        "confirm-restore",
+        help_text,
+        _run,
+        description=DESCRIPTION,
+        custody=True,
+        added_flags={"0.5": ["--env-file"]},
+    )
     parser.add_argument(
         "--trail",
         action="extend",

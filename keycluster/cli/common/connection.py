@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar, Unpack
 
 import keycluster
 from keycluster.cli.common.arguments import real_number
 from keycluster.cli.common.collector import collector_paused
 from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.common.traits import Traits
 from keycluster.client.default_messages import default_message
 
 if TYPE_CHECKING:
@@ -95,9 +96,10 @@ def region_command(
     run: Callable[[argparse.Namespace, Output], int | None],
     *,
     description: str = "",
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
     """Adds a command that calls a region, with --json and the connection options."""
-    parser = commands.add_parser(name, help=help_text, description=description or help_text)
+    parser = commands.add_parser(name, help=help_text, description=description or help_text, **traits)
     parser.add_argument("--json", action="store_true", help="print JSON")
     add_connection_options(parser)
     parser.set_defaults(run=run)

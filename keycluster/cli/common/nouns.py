@@ -1,7 +1,9 @@
 """The top-level words of the command line, and their summaries."""
 
 import argparse
-from typing import Final
+from typing import Final, Unpack
+
+from keycluster.cli.common.traits import Traits, traits_of
 
 SUMMARIES: Final = {
     "dev": "run a local region for development and testing",
@@ -36,10 +38,11 @@ SUMMARIES: Final = {
 
 
 def noun(
-    root: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str
+    root: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, **traits: Unpack[Traits]
 ) -> "argparse._SubParsersAction[argparse.ArgumentParser]":
     """Returns the subcommands of a top-level word, which is added at its first use."""
     parser = root.choices.get(name) or root.add_parser(name, help=SUMMARIES[name])
+    traits_of(parser).update(traits)
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             return action

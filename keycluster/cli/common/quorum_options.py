@@ -2,9 +2,10 @@
 
 import argparse
 from pathlib import Path
-from typing import Final
+from typing import Final, Unpack
 
 from keycluster.cli.common.output import Output
+from keycluster.cli.common.traits import Traits
 
 APPROVE_DESCRIPTION: Final = (
     "Shows a request that another command has written, and signs it with your key. It needs no other credentials, and "
@@ -12,7 +13,9 @@ APPROVE_DESCRIPTION: Final = (
 )
 
 
-def add_officer_commands(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_officer_commands(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", **approve_traits: Unpack[Traits]
+) -> None:
     """Adds `new-key` and `approve`, which officers run on their own machines."""
     new_key = offline_command(group, "new-key", "generate an officer's key", "")
     new_key.add_argument(
@@ -20,7 +23,7 @@ def add_officer_commands(group: "argparse._SubParsersAction[argparse.ArgumentPar
     )
     _add_key_passphrase(new_key)
     new_key.set_defaults(run=_new_key)
-    approve = offline_command(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION)
+    approve = offline_command(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION, **approve_traits)
     approve.add_argument("request", type=Path, metavar="REQUEST", help="the request's file")
     approve.add_argument("--key-file", dest="key", type=Path, required=True, metavar="FILE", help="your private key")
     _add_key_passphrase(approve)
@@ -44,9 +47,13 @@ def add_quorum_options(parser: argparse.ArgumentParser) -> None:
 
 
 def offline_command(
-    group: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, help_text: str, description: str
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    name: str,
+    help_text: str,
+    description: str,
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
-    parser = group.add_parser(name, help=help_text, description=description or help_text)
+    parser = group.add_parser(name, help=help_text, description=description or help_text, **traits)
     parser.add_argument("--json", action="store_true", help="print JSON")
     return parser
 

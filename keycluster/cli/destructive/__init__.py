@@ -12,8 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from keycluster.cli.common.output import CommandFailed, Output, printable
-from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
-from keycluster.cli.parser import RootParser
+from keycluster.cli.parser import RootParser, commands_with
 
 if TYPE_CHECKING:
     from keycluster.reports.impacts import Impact
@@ -25,7 +24,7 @@ _Run = Callable[[argparse.Namespace, Output], int | None]
 
 
 def mark_destructive_commands(root: RootParser) -> None:
-    for name, parser in root.built_commands((*REGION_DRY_RUNS, *HSM_DRY_RUNS)):
+    for name, parser in commands_with(root, "destructive").items():
         parser.add_argument(
             "--dry-run", action="store_true", help="change nothing; show the effect, the last use and how to undo it"
         )
@@ -53,7 +52,7 @@ def _run(name: str, run: _Run, options: argparse.Namespace, output: Output) -> i
 
 
 def _impact(name: str, options: argparse.Namespace) -> "Impact":
-    if name in HSM_DRY_RUNS:
+    if name.startswith("hsm "):
         from keycluster.cli.destructive import in_hsms
 
         return in_hsms.impact_of(name, options)

@@ -16,7 +16,15 @@ DEV_DESCRIPTION = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    dev = commands.add_parser("dev", help=SUMMARIES["dev"], description=DEV_DESCRIPTION)
+    dev = commands.add_parser(
+        "dev",
+        help=SUMMARIES["dev"],
+        description=DEV_DESCRIPTION,
+        needs_linux=True,
+        also_on_macos=True,
+        examples=["--dir demo"],
+        renamed_flags={"--seed": "--seed-file"},
+    )
     dev.add_argument(
         "--dir",
         type=Path,

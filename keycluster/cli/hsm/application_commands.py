@@ -3,9 +3,10 @@
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, Unpack
 
 from keycluster.cli.common.output import Output
+from keycluster.cli.common.traits import Traits
 
 KEY_TYPES: Final = (
     "rsa-2048",
@@ -83,36 +84,50 @@ def _add_users(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
     def command(
-        name: str, help_text: str, function: str, *, takes_user: bool = True, **more: str
+        name: str,
+        help_text: str,
+        function: str,
+        *,
+        takes_user: bool = True,
+        description: str = "",
+        **traits: Unpack[Traits],
     ) -> argparse.ArgumentParser:
-        parser = officers(group, name, help_text, later("crypto_users", function), **more)
+        parser = officers(group, name, help_text, later("crypto_users", function), description=description, **traits)
         if takes_user:
             parser.add_argument("user", metavar="NAME", help="the crypto user")
         return parser
 
-    for name, help_text in (("create", "create a crypto user"), ("reset", "reset a user's password and unlock it")):
-        command(name, help_text, name).add_argument(
+    for name, help_text, traits in (
+        ("create", "create a crypto user", Traits(examples=["web --tenant tenant/"])),
+        ("reset", "reset a user's password and unlock it", Traits()),
+    ):
+        command(name, help_text, name, **traits).add_argument(
             "--password-file",
             type=Path,
             metavar="FILE",
             help="read the new password from this file (default: generate one and print it once)",
         )
-    command("list", "list the crypto users and their credentials", "list_users", takes_user=False)
-    command("credentials", "write a credentials file for a user's application", "credentials").add_argument(
-        "--out", type=Path, required=True, metavar="FILE", help="the new file"
-    )
-    command("revoke", "revoke one credentials file permanently", "revoke", takes_user=False).add_argument(
-        "serial", metavar="SERIAL", help="its serial number, as `hsm user list` shows it"
-    )
-    delete = command("delete", "delete a crypto user", "delete")
+    command("list", "list the crypto users and their credentials", "list_users", takes_user=False, never_approved=True)
+    command(
+        "credentials",
+        "write a credentials file for a user's application",
+        "credentials",
+        examples=["web --tenant tenant/ --out web.toml"],
+    ).add_argument("--out", type=Path, required=True, metavar="FILE", help="the new file")
+    command(
+        "revoke", "revoke one credentials file permanently", "revoke", takes_user=False, destructive=True
+    ).add_argument("serial", metavar="SERIAL", help="its serial number, as `hsm user list` shows it")
+    delete = command("delete", "delete a crypto user", "delete", destructive=True)
     delete.add_argument("--with-keys", action="store_true", help="also delete its keys and certificates permanently")
     for parser in (
         command("allow", "turn on a riskier mechanism for a user's new keys", "allow", description=ALLOW_DESCRIPTION),
         command("disallow", "turn such a mechanism off again", "disallow"),
     ):
         parser.add_argument("option", choices=OPTIONS, metavar="OPTION", help=" or ".join(OPTIONS))
-    command("keys", "list the keys and certificates of all users", "list_keys", takes_user=False)
-    delete_key = command("delete-key", "delete any user's key or certificate", "delete_key", takes_user=False)
+    command("keys", "list the keys and certificates of all users", "list_keys", takes_user=False, never_approved=True)
+    delete_key = command(
+        "delete-key", "delete any user's key or certificate", "delete_key", takes_user=False, destructive=True
+    )
     delete_key.add_argument("name", metavar="OBJECT", help="the name that `hsm user keys` shows: 32 hexadecimal digits")
     for parser in (delete, delete_key):
         parser.add_argument("--force", action="store_true", help="also delete objects with CKA_DESTROYABLE false")
@@ -129,7 +144,11 @@ def _add_users(
 
 def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentParser]", later: Later) -> None:
     generate = _user_command(
-        group, "generate", "generate a key inside the HSMs", later("application_keys", "run_generate")
+        group,
+        "generate",
+        "generate a key inside the HSMs",
+        later("application_keys", "run_generate"),
+        examples=["tls --type p-256 --credentials web.toml"],
     )
     generate.add_argument("--type", required=True, choices=KEY_TYPES, metavar="TYPE", help=", ".join(KEY_TYPES))
     imported = _user_command(
@@ -138,6 +157,7 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
         "import an existing key",
         later("application_keys", "run_import"),
         description=IMPORT_DESCRIPTION,
+        added_flags={"0.4": ["--hmac"]},
     )
     _add_input(imported, "a private key (PEM or DER), or with --aes or --hmac the key's raw bytes")
     secret = imported.add_mutually_exclusive_group()
@@ -169,8 +189,15 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
         "list the keys and certificates that you can use",
         later("application_keys", "run_list"),
         logs_in=False,
+        examples=["--credentials web.toml"],
     )
-    share = _user_command(group, "share", "let another user use a key", later("application_keys", "run_share"))
+    share = _user_command(
+        group,
+        "share",
+        "let another user use a key",
+        later("application_keys", "run_share"),
+        examples=["releases ci --credentials web.toml"],
+    )
     _add_key(share)
     share.add_argument("user", metavar="USER", help="the other crypto user, or kmip/GROUP for KMIP clients")
     unshare = _user_command(
@@ -178,12 +205,17 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
         "unshare",
         "stop sharing a key, or remove one that is shared with you",
         later("application_keys", "run_unshare"),
+        destructive=True,
     )
     _add_key(unshare)
     unshare.add_argument("user", metavar="USER", nargs="?", help="the crypto user or kmip/GROUP (default: yourself)")
     _add_key(
         _user_command(
-            group, "delete", "permanently delete a key and its certificates", later("application_keys", "run_delete")
+            group,
+            "delete",
+            "permanently delete a key and its certificates",
+            later("application_keys", "run_delete"),
+            destructive=True,
         )
     )
 
@@ -197,12 +229,24 @@ def _add_key_use(group: "argparse._SubParsersAction[argparse.ArgumentParser]", l
         logs_in=False,
     )
     sign = _user_command(
-        group, "sign", "sign a file", later("application_keys", "run_sign"), description=SIGN_DESCRIPTION
+        group,
+        "sign",
+        "sign a file",
+        later("application_keys", "run_sign"),
+        description=SIGN_DESCRIPTION,
+        examples=["releases --in app.tar --out app.sig --credentials web.toml"],
     )
     _add_input(sign, "the file to sign")
     sign.add_argument("--out", type=Path, required=True, metavar="FILE", help="where to write the signature")
     sign.add_argument("--pss", action="store_true", help="use RSA-PSS instead of PKCS #1 v1.5")
-    csr = _user_command(group, "csr", "create a certificate signing request", later("application_keys", "run_csr"))
+    csr = _user_command(
+        group,
+        "csr",
+        "create a certificate signing request",
+        later("application_keys", "run_csr"),
+        examples=["tls --subject-name CN=www.example.com --san www.example.com --credentials web.toml"],
+        renamed_flags={"--subject": "--subject-name"},
+    )
     csr.add_argument(
         "--subject-name", dest="subject", required=True, metavar="NAME", help="for example CN=www.example.com,O=Example"
     )
@@ -240,8 +284,9 @@ def _user_command(
     *,
     description: str = "",
     logs_in: bool = True,
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
-    parser = group.add_parser(name, help=help_text, description=description or help_text)
+    parser = group.add_parser(name, help=help_text, description=description or help_text, **traits)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
         "--credentials", type=Path, required=True, metavar="FILE", help="the file from `hsm user credentials`"

@@ -58,7 +58,16 @@ def add_to(
     backup = group.add_parser("backup", help="back up the cluster's keys", description=BACKUP_DESCRIPTION)
     _add_backup(backup.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
     run = later("backups", "restore")
-    restore = officers(group, "restore", "restore a lost cluster from a backup", run, description=RESTORE_DESCRIPTION)
+    restore = officers(
+        group,
+        "restore",
+        "restore a lost cluster from a backup",
+        run,
+        description=RESTORE_DESCRIPTION,
+        never_approved=True,
+        examples=["hsm.backup --config hsm.toml --tenant tenant/"],
+        added_flags={"0.5": ["--env-file", "--member", "--node", "--az", "--address", "--seal", "--kmip-address"]},
+    )
     _add_source(restore)
     add_asking_options(restore)
     restore.add_argument(
@@ -77,7 +86,14 @@ def _add_rotate(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
     help_text = "replace the CA and the masking keys after a compromise"
-    rotate = officers(group, "rotate", help_text, later("rotate", "rotate"), description=ROTATE_DESCRIPTION)
+    rotate = officers(
+        group,
+        "rotate",
+        help_text,
+        later("rotate", "rotate"),
+        description=ROTATE_DESCRIPTION,
+        examples=["--tenant tenant/ --backup rotated.backup --shares 3/5"],
+    )
     rotate.add_argument("--backup", type=Path, metavar="FILE", help="the backup to write, which must not exist")
     add_share_options(rotate)
     rotate.add_argument(
@@ -135,15 +151,35 @@ def _add_backup(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
     run = later("backups", "new_key")
-    new_key = officers(group, "new-key", "create the recovery key and its shares", run, description=NEW_KEY_DESCRIPTION)
+    new_key = officers(
+        group,
+        "new-key",
+        "create the recovery key and its shares",
+        run,
+        description=NEW_KEY_DESCRIPTION,
+        examples=["--tenant tenant/ --shares 3/5"],
+    )
     add_share_options(new_key)
     new_key.add_argument(
         "--replace", action="store_true", help="replace the current recovery key; earlier backups still need its shares"
     )
-    create = officers(group, "create", "write a backup to a new file", later("backups", "create"))
+    create = officers(
+        group,
+        "create",
+        "write a backup to a new file",
+        later("backups", "create"),
+        examples=["hsm.backup --tenant tenant/"],
+    )
     create.add_argument("out", type=Path, metavar="FILE", help="the file to write, which must not exist")
     run = later("backups", "enable")
-    enable = officers(group, "enable", "back up automatically after each change", run, description=ENABLE_DESCRIPTION)
+    enable = officers(
+        group,
+        "enable",
+        "back up automatically after each change",
+        run,
+        description=ENABLE_DESCRIPTION,
+        examples=["s3://vault/hsm --tenant tenant/"],
+    )
     enable.add_argument(
         "place", metavar="PLACE", help="s3://BUCKET[/PREFIX], or an absolute path that all members share"
     )
@@ -156,9 +192,20 @@ def _add_backup(
     )
     officers(group, "off", "stop automatic backups; the stored ones stay", later("backups", "turn_off"))
     officers(
-        group, "status", "show the recovery key, and count the keys that no backup has", later("backups", "status")
+        group,
+        "status",
+        "show the recovery key, and count the keys that no backup has",
+        later("backups", "status"),
+        never_approved=True,
     )
-    verify = offline_command(group, "verify", "check and describe a backup", VERIFY_DESCRIPTION)
+    verify = offline_command(
+        group,
+        "verify",
+        "check and describe a backup",
+        VERIFY_DESCRIPTION,
+        examples=["hsm.backup --decrypt"],
+        added_flags={"0.5": ["--env-file", "--member"]},
+    )
     _add_source(verify)
     verify.add_argument("--decrypt", action="store_true", help="ask for shares (implied by --shares-file)")
     add_asking_options(verify)
@@ -168,10 +215,21 @@ def _add_backup(
 def _add_quorum(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
-    add_officer_commands(group)
+    add_officer_commands(
+        group, examples=["inbox/5f0c2a9be417.request --key-file alice.key"], renamed_flags={"--key": "--key-file"}
+    )
     run = later("quorum", "set_quorum")
-    change = officers(group, "set", "set the officers and the threshold", run, description=SET_DESCRIPTION)
+    change = officers(
+        group,
+        "set",
+        "set the officers and the threshold",
+        run,
+        description=SET_DESCRIPTION,
+        examples=[
+            "--tenant tenant/ --approvals inbox/ --threshold 2 --officer a=a.pub --officer b=b.pub --officer c=c.pub"
+        ],
+    )
     add_quorum_options(change)
     change.add_argument("--unattended-backups", action="store_true", help="let `backup create` run without approval")
     officers(group, "off", "stop requiring approval", later("quorum", "turn_off"))
-    officers(group, "show", "show the officers and the threshold", later("quorum", "show"))
+    officers(group, "show", "show the officers and the threshold", later("quorum", "show"), never_approved=True)

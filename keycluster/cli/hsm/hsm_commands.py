@@ -9,12 +9,13 @@ import argparse
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import Final, Unpack
 
 from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
+from keycluster.cli.common.traits import Traits
 from keycluster.cli.hsm import application_commands, custody_commands, pkcs11_commands
 from keycluster.node.main import add_server_options, run_hsm_node
 
@@ -77,34 +78,70 @@ DEVICE_ADOPT_DESCRIPTION: Final = (
     "data is lost, whatever the backups. A replaced device key is still needed for its own ciphertexts. See "
     "docs/hsm/device.md."
 )
-NEVER_APPROVED: Final = ("init", "restore", "register", "status", "list", "keys", "show", "log")
-"""The commands that need no approval by a quorum."""
+
 
 Run = Callable[[argparse.Namespace, Output], int | None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("hsm", help=SUMMARIES["hsm"], description=DESCRIPTION)
+    parser = commands.add_parser("hsm", help=SUMMARIES["hsm"], description=DESCRIPTION, needs_linux=True)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_node(group)
     _add_probe(group)
-    for name, help_text, description, run in (
-        ("init", "create an HSM cluster and its first member", INIT_DESCRIPTION, _later("ceremony", "init")),
-        ("join", "add a member to the cluster", JOIN_DESCRIPTION, _later("ceremony", "join")),
+    for name, help_text, description, run, traits in (
+        (
+            "init",
+            "create an HSM cluster and its first member",
+            INIT_DESCRIPTION,
+            _later("ceremony", "init"),
+            Traits(
+                never_approved=True,
+                examples=[
+                    "--config hsm.toml --tenant tenant/ --node hsm-a --az a "
+                    "--address hsm-a.example.net:7400 --seal key-file"
+                ],
+                added_flags={
+                    "0.5": ["--node", "--az", "--address", "--seal", "--kmip-address", "--s3-url", "--env-file"]
+                },
+            ),
+        ),
+        (
+            "join",
+            "add a member to the cluster",
+            JOIN_DESCRIPTION,
+            _later("ceremony", "join"),
+            Traits(
+                examples=[
+                    "--config hsm.toml --tenant tenant/ --node hsm-b --az b "
+                    "--address hsm-b.example.net:7400 --seal key-file"
+                ],
+                added_flags={
+                    "0.5": ["--node", "--az", "--address", "--seal", "--kmip-address", "--s3-url", "--env-file"]
+                },
+            ),
+        ),
         (
             "renew",
             "renew a member's certificate, or change its address",
             RENEW_DESCRIPTION,
             _later("ceremony", "renew"),
+            Traits(examples=["--config hsm.toml --tenant tenant/"]),
         ),
     ):
-        command = _officers(group, name, help_text, run, description=description)
+        command = _officers(group, name, help_text, run, description=description, **traits)
         _add_member_options(command)
         if name != "renew":
             _add_generating_options(command)
             _add_store_options(command)
     remove = _officers(
-        group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
+        group,
+        "remove",
+        "remove a member permanently",
+        _later("officer", "remove"),
+        description=REMOVE_DESCRIPTION,
+        destructive=True,
+        examples=["hsm-a --tenant tenant/"],
+        added_flags={"0.4": ["--forget"]},
     )
     remove.add_argument("node", metavar="NODE", help="the member to remove")
     only_copies = remove.add_mutually_exclusive_group()
@@ -119,7 +156,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     remove.add_argument(
         "--forget", action="store_true", help="don't list the member in `hsm status`, even if it doesn't confirm"
     )
-    _officers(group, "status", "show every member's health and objects, and any partition", _later("status", "status"))
+    _officers(
+        group,
+        "status",
+        "show every member's health and objects, and any partition",
+        _later("status", "status"),
+        never_approved=True,
+        examples=["--tenant tenant/"],
+    )
     _add_device(group)
     _add_users(group)
     _add_keys(group)
@@ -134,6 +178,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "register the cluster with a region",
         _later("register", "register"),
         description=REGISTER_DESCRIPTION,
+        never_approved=True,
+        examples=["--tenant tenant/ --endpoints account.json"],
     )
     add_connection_options(register)
     register.add_argument("--renew", action="store_true", help="also give the region a new client certificate")
@@ -145,20 +191,36 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_certificates(group)
     _add_kmip_keys(group)
     log = _officers(
-        group, "log", "print and verify a member's audit log", _later("log", "show_log"), needs_tenant=False
+        group,
+        "log",
+        "print and verify a member's audit log",
+        _later("log", "show_log"),
+        needs_tenant=False,
+        never_approved=True,
+        examples=["hsm-a --tenant tenant/"],
     )
     log.add_argument("node", metavar="NODE", nargs="?", help="the member (default: the only one)")
     log.add_argument(
         "--data", type=Path, metavar="DIR", help="read the log from a stopped node's data directory instead"
     )
     zeroise = _officers(
-        group, "zeroise", "destroy all keys permanently", _later("officer", "zeroise"), description=ZEROISE_DESCRIPTION
+        group,
+        "zeroise",
+        "destroy all keys permanently",
+        _later("officer", "zeroise"),
+        description=ZEROISE_DESCRIPTION,
+        destructive=True,
     )
     zeroise.add_argument("--cluster", required=True, metavar="ID", help="the cluster id, as confirmation")
 
 
 def _add_probe(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    probe = group.add_parser("probe", help="test a PKCS #11 module's features", description=PROBE_DESCRIPTION)
+    probe = group.add_parser(
+        "probe",
+        help="test a PKCS #11 module's features",
+        description=PROBE_DESCRIPTION,
+        examples=["--module /usr/lib/softhsm/libsofthsm2.so"],
+    )
     probe.add_argument("--module", type=Path, required=True, metavar="PATH", help="the module's library")
     probe.add_argument("--label", help="the label of an initialised token")
     for flag, whose in (("--user-pin-file", "user's"), ("--so-pin-file", "security officer's")):
@@ -178,19 +240,31 @@ def _add_device(group: "argparse._SubParsersAction[argparse.ArgumentParser]") ->
     device = group.add_parser("device", help="make a key store's keys depend on your own hardware").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    test = device.add_parser("test", help="test a device key and measure its rate", description=DEVICE_TEST_DESCRIPTION)
+    test = device.add_parser(
+        "test",
+        help="test a device key and measure its rate",
+        description=DEVICE_TEST_DESCRIPTION,
+        examples=["payments-1 --config hsm.toml"],
+    )
     test.add_argument("label", metavar="LABEL", help="the label of an AES key in the device")
     _add_config(test)
     test.add_argument("--json", action="store_true", help="print JSON")
     test.set_defaults(run=_later("device_check", "check_device"))
     run = _later("device_key", "adopt")
-    adopt = _officers(device, "adopt", "adopt or replace the device key", run, description=DEVICE_ADOPT_DESCRIPTION)
+    adopt = _officers(
+        device,
+        "adopt",
+        "adopt or replace the device key",
+        run,
+        description=DEVICE_ADOPT_DESCRIPTION,
+        examples=["payments-1 --tenant tenant/"],
+    )
     adopt.add_argument("label", metavar="LABEL", help="the label of the same AES key in every member's device")
     adopt.add_argument("--yes", action="store_true", help="don't ask for confirmation")
 
 
 def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    node = group.add_parser("run", help="run an HSM node", description=NODE_DESCRIPTION)
+    node = group.add_parser("run", help="run an HSM node", description=NODE_DESCRIPTION, examples=["--config hsm.toml"])
     add_server_options(node)
     node.set_defaults(run=_node)
 
@@ -199,7 +273,7 @@ def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
     users = group.add_parser("service-user", help="manage the users of key stores and KMIP").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    _officers(users, "list", "list the users", _later("officer", "list_users"))
+    _officers(users, "list", "list the users", _later("officer", "list_users"), never_approved=True)
     change = _officers(
         users, "set", "create a user, or reset its password and unlock it", _later("officer", "set_user")
     )
@@ -215,6 +289,7 @@ def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
         "delete",
         "delete a user, or block a KMIP client and revoke its certificates",
         _later("officer", "delete_user"),
+        destructive=True,
     )
     delete.add_argument("user", metavar="NAME", help="a user, or kmip/CLIENT")
     delete.add_argument("--force", action="store_true", help="accept a KMIP client that has no listed certificate")
@@ -230,6 +305,7 @@ def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser
         "issue a KMIP client certificate",
         _later("kmip", "certify_client"),
         description=KMIP_CLIENT_DESCRIPTION,
+        examples=["payments/db1 --tenant tenant/ --out db1/"],
     )
     client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
     client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new directory for the client's files")
@@ -242,9 +318,13 @@ def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser
         action="store_true",
         help="let the client's group fetch the private keys that it creates from now on, as Barbican needs",
     )
-    _officers(certificates, "list", "list the certificates", _later("kmip", "list_certificates"))
+    _officers(certificates, "list", "list the certificates", _later("kmip", "list_certificates"), never_approved=True)
     revoke = _officers(
-        certificates, "revoke", "revoke one certificate permanently", _later("kmip", "revoke_certificate")
+        certificates,
+        "revoke",
+        "revoke one certificate permanently",
+        _later("kmip", "revoke_certificate"),
+        destructive=True,
     )
     revoke.add_argument("serial", metavar="SERIAL", help="its serial number, in hexadecimal")
     revoke.add_argument("--force", action="store_true", help="accept a serial number that isn't listed")
@@ -254,7 +334,12 @@ def _add_kmip_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]")
     keys = group.add_parser("kmip-key", help="create and list keys as a KMIP client").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    create = keys.add_parser("create", help="create a named AES key", description=KMIP_KEY_CREATE_DESCRIPTION)
+    create = keys.add_parser(
+        "create",
+        help="create a named AES key",
+        description=KMIP_KEY_CREATE_DESCRIPTION,
+        examples=["orders-1 --client db1/ --address hsm-a.example.net:5696"],
+    )
     create.add_argument("name", metavar="NAME", help="the name by which clients locate the key")
     create.add_argument("--bits", choices=("128", "192", "256"), default="256", help="the key size (default: 256)")
     listing = keys.add_parser("list", help="list a client's or group's objects", description=KMIP_KEY_LIST_DESCRIPTION)
@@ -276,12 +361,14 @@ def _add_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "list",
         "list the keys; a key that was never used may be orphaned",
         _later("officer", "list_keys"),
+        never_approved=True,
     )
     delete = _officers(
         keys,
         "delete",
         "delete a key permanently; data encrypted under it is lost",
         _later("officer", "delete_key"),
+        destructive=True,
     )
     delete.add_argument("key", metavar="KEY", help="the key's name: 32 hexadecimal digits")
 
@@ -335,8 +422,9 @@ def _officers(
     *,
     description: str = "",
     needs_tenant: bool = True,
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
-    parser = group.add_parser(name, help=help_text, description=description or help_text)
+    parser = group.add_parser(name, help=help_text, description=description or help_text, **traits)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument("--tenant", type=Path, required=needs_tenant, metavar="DIR", help="the tenant directory")
     parser.add_argument(
@@ -346,7 +434,7 @@ def _officers(
         help="read the tenant directory's passphrase from this file (default: prompt, or the first line of standard "
         "input)",
     )
-    if name not in NEVER_APPROVED:
+    if not traits.get("never_approved"):
         parser.add_argument(
             "--approvals",
             type=Path,

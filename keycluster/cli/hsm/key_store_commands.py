@@ -29,7 +29,13 @@ CAUSES: Final = {
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     stores = noun(commands, "key-store")
-    create = region_command(stores, "create", "create a store for a registered HSM cluster, and print its id", _create)
+    create = region_command(
+        stores,
+        "create",
+        "create a store for a registered HSM cluster, and print its id",
+        _create,
+        examples=["payments --cluster cluster-abcdefghijk --trust-anchor tenant/ca.pem"],
+    )
     create.add_argument("name", metavar="NAME", help="the store's name")
     create.add_argument("--cluster", required=True, metavar="ID", help="the id that `hsm register` printed")
     create.add_argument(
@@ -54,8 +60,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         update,
         region_command(stores, "describe", "show a store and the state of its connection", _describe),
         region_command(stores, "connect", "connect a store to its HSM cluster, and wait for the result", _connect),
-        region_command(stores, "disconnect", "disconnect a store: its keys stop working at every node", _disconnect),
-        region_command(stores, "delete", "delete a disconnected store that has no keys", _delete),
+        region_command(
+            stores,
+            "disconnect",
+            "disconnect a store: its keys stop working at every node",
+            _disconnect,
+            destructive=True,
+        ),
+        region_command(stores, "delete", "delete a disconnected store that has no keys", _delete, destructive=True),
     ):
         parser.add_argument("store", metavar="STORE", help="the store's name or id")
 

@@ -37,7 +37,13 @@ SYSTEM_MODULES: Final = Path("/etc/pkcs11/modules")
 def add_to(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parent = group.add_parser("pkcs11", help="use application keys through PKCS #11", description=DESCRIPTION)
     commands = parent.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    setup = commands.add_parser("setup", help="register the library with p11-kit", description=SETUP_DESCRIPTION)
+    setup = commands.add_parser(
+        "setup",
+        help="register the library with p11-kit",
+        description=SETUP_DESCRIPTION,
+        examples=["--credentials web.toml"],
+        added_flags={"0.4": ["--client-library"]},
+    )
     serve = commands.add_parser("serve", help="serve one application (run by p11-kit)", description=SERVE_DESCRIPTION)
     for parser, run in ((setup, _setup), (serve, _serve)):
         parser.add_argument(

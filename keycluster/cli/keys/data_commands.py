@@ -14,7 +14,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, Unpack
 
 import keycluster
 from keycluster.cli.common.arguments import context_of, input_path, path_or_stream
@@ -26,6 +26,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.progress import byte_progress
 from keycluster.cli.common.text_files import TooLong, read_bytes
+from keycluster.cli.common.traits import Traits
 from keycluster.cli.keys import encryption_algorithms as algorithms
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT
 
@@ -38,11 +39,23 @@ FRAME_BYTES_MAX = 32 * 1024 * 1024  # As in client/envelope/decryptor.py.
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    encrypt = _command(commands, "encrypt", "encrypt up to 4,096 bytes and print the ciphertext in Base64", _encrypt)
+    encrypt = _command(
+        commands,
+        "encrypt",
+        "encrypt up to 4,096 bytes and print the ciphertext in Base64",
+        _encrypt,
+        examples=["--key alias/app --context tenant=acme --in secret.txt"],
+    )
     encrypt.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
     _input_option(encrypt, "the plaintext")
     _algorithm_option(encrypt)
-    decrypt = _command(commands, "decrypt", "decrypt the output of `encrypt`", _decrypt)
+    decrypt = _command(
+        commands,
+        "decrypt",
+        "decrypt the output of `encrypt`",
+        _decrypt,
+        examples=["--context tenant=acme --in secret.b64"],
+    )
     decrypt.add_argument(
         "--key", metavar="KEY", help="fail unless this key encrypted the ciphertext; required for RSA keys"
     )
@@ -63,11 +76,21 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     data_key.add_argument("--without-plaintext", action="store_true", help="print only the ciphertext")
     random = _command(commands, "random", "generate random bytes and print them in Base64", _random, context=False)
     random.add_argument("bytes", type=int, help="the number of bytes, 1 to 1024")
-    for name, help_text, run in (
-        ("encrypt-file", "encrypt a file of any size with envelope encryption", _encrypt_file),
-        ("decrypt-file", "decrypt the output of `encrypt-file`", _decrypt_file),
+    for name, help_text, run, traits in (
+        (
+            "encrypt-file",
+            "encrypt a file of any size with envelope encryption",
+            _encrypt_file,
+            Traits(examples=["--key alias/app dump.sql dump.sql.enc"]),
+        ),
+        (
+            "decrypt-file",
+            "decrypt the output of `encrypt-file`",
+            _decrypt_file,
+            Traits(examples=["dump.sql.enc dump.sql"]),
+        ),
     ):
-        parser = _command(commands, name, help_text, run)
+        parser = _command(commands, name, help_text, run, **traits)
         parser.add_argument(
             "source", type=path_or_stream, metavar="FROM", help="the input file, or - for standard input"
         )
@@ -130,8 +153,9 @@ def _command(
     run: Callable[[argparse.Namespace, Output], None],
     *,
     context: bool = True,
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
-    parser = noun(commands, "data").add_parser(name, help=help_text, description=help_text)
+    parser = noun(commands, "data").add_parser(name, help=help_text, description=help_text, **traits)
     parser.add_argument("--json", action="store_true", help="print JSON")
     if context:
         parser.add_argument(

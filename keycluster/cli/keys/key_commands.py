@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import keycluster
 from keycluster.cli.common.arguments import pair, positive
@@ -15,6 +15,7 @@ from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, 
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
+from keycluster.cli.common.traits import Traits
 from keycluster.cli.keys import key_access, key_failover, key_import, key_regions
 from keycluster.cli.keys.key_describe import describe
 from keycluster.cli.keys.key_list import add_filters, list_keys
@@ -50,8 +51,9 @@ def _command(
     run: Callable[[argparse.Namespace, Output], None],
     *,
     key: bool = True,
+    **traits: Unpack[Traits],
 ) -> argparse.ArgumentParser:
-    parser = commands.add_parser(name, help=help_text, description=help_text)
+    parser = commands.add_parser(name, help=help_text, description=help_text, **traits)
     if key:
         parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument("--json", action="store_true", help="print JSON")
@@ -71,14 +73,26 @@ def _call(act: Act, done: str) -> Callable[[argparse.Namespace, Output], None]:
 
 
 def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = _command(commands, "list", "list or search the account's keys", list_keys, key=False)
+    parser = _command(
+        commands,
+        "list",
+        "list or search the account's keys",
+        list_keys,
+        key=False,
+        examples=["--tag team=billing --long"],
+        added_flags={"0.4": ["--sort", "--unused-days", "--used-days"]},
+    )
     add_filters(parser)
     parser.add_argument("--limit", type=positive, default=1000, help="maximum number of keys (default: 1000)")
     parser.add_argument(
         "-l", "--long", action="store_true", help="also show each key's state, spec, usage, origin and expiry"
     )
     parser = _command(
-        commands, "describe", "show a key with its aliases, tags, rotation, grants and last use", describe
+        commands,
+        "describe",
+        "show a key with its aliases, tags, rotation, grants and last use",
+        describe,
+        examples=["alias/app"],
     )
     parser.add_argument(
         "--brief", action="store_true", help="show only the key's metadata, which takes a single request"
@@ -88,7 +102,14 @@ def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentPars
 
 
 def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    create = _command(commands, "create", "create a key (symmetric by default)", _create, key=False)
+    create = _command(
+        commands,
+        "create",
+        "create a key (symmetric by default)",
+        _create,
+        key=False,
+        examples=["--alias alias/app", "--alias alias/releases --spec ECC_NIST_P256"],
+    )
     add_kind_options(create)
     create.add_argument(
         "--key-store", metavar="STORE", help="create the key in the custom key store with this name or id"
@@ -111,8 +132,16 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         "disable",
         "disable a key, with immediate effect on all nodes",
         _call(lambda client, key, _: client.disable_key(key_id=key), "{key} is disabled"),
+        destructive=True,
     )
-    deletion = _command(commands, "schedule-deletion", "delete a key after a waiting period", _schedule_deletion)
+    deletion = _command(
+        commands,
+        "schedule-deletion",
+        "delete a key after a waiting period",
+        _schedule_deletion,
+        destructive=True,
+        examples=["alias/app --days 7"],
+    )
     deletion.add_argument("--days", type=int, default=30, help="the waiting period, 7 to 30 (default: 30)")
     _command(
         commands,
@@ -123,7 +152,14 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
             "deletion of {key} is cancelled; the key is disabled",
         ),
     )
-    put_policy = _command(commands, "put-policy", "replace a key's policy", _put_policy)
+    put_policy = _command(
+        commands,
+        "put-policy",
+        "replace a key's policy",
+        _put_policy,
+        destructive=True,
+        examples=["alias/app policy.json --preview"],
+    )
     put_policy.add_argument("policy", type=Path, metavar="FILE", help="the key policy, in JSON")
     put_policy.add_argument(
         "--preview", action="store_true", help="change nothing; show who would gain or lose access, and affected calls"
@@ -146,6 +182,7 @@ def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]
         "rotate",
         "rotate a key now; existing ciphertexts remain decryptable",
         _rotate,
+        examples=["alias/app"],
     )
     enable = _command(
         commands,
@@ -165,6 +202,7 @@ def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]
             lambda client, key, _: client.disable_key_rotation(key_id=key),
             "{key} is not rotated automatically any more",
         ),
+        destructive=True,
     )
     _command(commands, "rotations", "show a key's rotation status and history", _rotations)
 
@@ -188,6 +226,7 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
             lambda client, key, o: client.untag_resource(key_id=key, tag_keys=tuple(o.tag_keys)),
             "{key} is untagged",
         ),
+        destructive=True,
     )
     untag.add_argument("tag_keys", nargs="+", metavar="TAG", help="the keys of the tags to remove")
     _command(commands, "list-tags", "list a key's tags", _list_tags)
@@ -195,22 +234,26 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
 
 def _add_aliases(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     _command(commands, "list", "list the account's aliases", _list_aliases, key=False)
-    for name, help_text, act in (
+    for name, help_text, act, traits in (
         (
             "create",
             "create an alias for a key",
             lambda client, key, o: client.create_alias(alias_name=o.alias, target_key_id=key),
+            Traits(examples=["alias/app 1234abcd-12ab-34cd-56ef-1234567890ab"]),
         ),
         (
             "update",
             "point an alias to another key",
             lambda client, key, o: client.update_alias(alias_name=o.alias, target_key_id=key),
+            Traits(destructive=True),
         ),
     ):
-        parser = _command(commands, name, help_text, _call(act, "{alias} names {key}"), key=False)
+        parser = _command(commands, name, help_text, _call(act, "{alias} names {key}"), key=False, **traits)
         parser.add_argument("alias", metavar="ALIAS", help="the alias name, such as alias/app")
         parser.add_argument("key", metavar="KEY", help=KEY_HELP)
-    delete = _command(commands, "delete", "delete an alias, but not its key", _delete_alias, key=False)
+    delete = _command(
+        commands, "delete", "delete an alias, but not its key", _delete_alias, key=False, destructive=True
+    )
     delete.add_argument("alias", metavar="ALIAS", help="the alias name, such as alias/app")
 
 

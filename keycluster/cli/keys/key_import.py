@@ -74,6 +74,7 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "delete-material",
         "delete imported key material; the key is unusable until it is reimported",
         _delete_material,
+        destructive=True,
     )
     parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument(

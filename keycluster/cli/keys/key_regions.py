@@ -33,7 +33,11 @@ _KEY_HELP: Final = "the key's id (mrk-…) or ARN, in any account"
 
 def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     replicate = add_command(
-        "replicate", "create a replica of a multi-Region key in a linked region", _replicate, key=False
+        "replicate",
+        "create a replica of a multi-Region key in a linked region",
+        _replicate,
+        key=False,
+        added_flags={"0.5": ["--dry-run"]},
     )
     _add_key_or_all(replicate, "replica_region", "the account's primaries that have no replica in REGION")
     replicate.add_argument("--description", help="the replica's description")
@@ -42,7 +46,11 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
         "--policy", type=Path, metavar="FILE", help="the replica's key policy (default: a policy that delegates to IAM)"
     )
     set_primary = add_command(
-        "set-primary", "make a replica the primary, from the primary's region", _set_primary, key=False
+        "set-primary",
+        "make a replica the primary, from the primary's region",
+        _set_primary,
+        key=False,
+        added_flags={"0.5": ["--dry-run"]},
     )
     _add_key_or_all(set_primary, "primary_region", "the account's primaries that have a replica in REGION")
     promote = add_command(
@@ -50,13 +58,18 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
         "make this region's replica the primary, after the primary's region is lost (operator)",
         _promote,
         key=False,
+        added_flags={"0.4": ["--dry-run"]},
     )
     which = promote.add_mutually_exclusive_group(required=True)
     which.add_argument("key_id", nargs="?", metavar="KEY", help=_KEY_HELP)
     which.add_argument("--all-from", metavar="REGION", help="promote every replica whose primary is in this region")
     add_dry_run(promote)
     drop = add_command(
-        "drop-replica", "remove a lost region from the primary in this region (operator)", _drop_replica, key=False
+        "drop-replica",
+        "remove a lost region from the primary in this region (operator)",
+        _drop_replica,
+        key=False,
+        added_flags={"0.4": ["--dry-run"]},
     )
     drop.add_argument("replica_region", metavar="REGION", help="the lost region")
     which = drop.add_mutually_exclusive_group(required=True)
@@ -64,7 +77,11 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     which.add_argument("--all", action="store_true", help="remove it from every primary in this region")
     add_dry_run(drop)
     readmit = add_command(
-        "readmit-replica", "share new key material with a dropped replica again (operator)", _readmit_replica, key=False
+        "readmit-replica",
+        "share new key material with a dropped replica again (operator)",
+        _readmit_replica,
+        key=False,
+        custody=True,
     )
     readmit.add_argument("replica_region", metavar="REGION", help="a linked region that still has the replica")
     which = readmit.add_mutually_exclusive_group(required=True)

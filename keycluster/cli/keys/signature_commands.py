@@ -58,6 +58,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         _sign,
         description="Signs a file of any size, which is hashed on this machine, and prints the signature in Base64. "
         "Ed25519 keys sign up to 4,096 bytes.",
+        examples=["--key alias/releases --in app.tar --out app.sig"],
     )
     _add_key_and_input(sign, "the file to sign")
     add_algorithm_option(sign, SIGN_VERIFY, by_key)
@@ -68,6 +69,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "verify a file's signature",
         _verify,
         description=f"Verifies a file's signature. {_STATUSES}",
+        examples=["--key alias/releases --in app.tar --signature app.sig"],
     )
     _add_key_and_input(verify, "the signed file")
     verify.add_argument("--signature", required=True, type=path_or_stream, metavar="FILE", help=_SAVED_FORMS)

@@ -24,7 +24,7 @@ SET_DESCRIPTION: Final = (
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     address = noun(commands, "region").add_parser("address", help="manage the region's public address")
     verbs = address.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    set_parser = region_command(verbs, "set", "set the public address", _set, description=SET_DESCRIPTION)
+    set_parser = region_command(verbs, "set", "set the public address", _set, description=SET_DESCRIPTION, custody=True)
     set_parser.add_argument("url", type=public_url, metavar="URL", help="as in https://kms.example.net")
     trust = set_parser.add_mutually_exclusive_group()
     trust.add_argument("--ca-file", type=Path, metavar="FILE", help="the CA certificates (PEM) that verify the address")

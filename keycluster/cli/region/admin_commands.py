@@ -31,9 +31,17 @@ RECOVER = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    region_command(commands, "status", SUMMARIES["status"], _status)
+    region_command(
+        commands, "status", SUMMARIES["status"], _status, examples=["--dir demo", "--endpoints operator.json --json"]
+    )
     token = region_command(
-        noun(commands, "node"), "create-token", "print a single-use join token, valid for one hour", join_tokens.issue
+        noun(commands, "node"),
+        "create-token",
+        "print a single-use join token, valid for one hour",
+        join_tokens.issue,
+        custody=True,
+        examples=["--az room-b"],
+        renamed_flags={"--role": "--node-role"},
     )
     token.add_argument("--az", required=True, help="the AZ of the node that will join")
     token.add_argument(
@@ -51,7 +59,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     revoke.add_argument("token_id", metavar="ID", help="the token's id, as `node list-tokens` shows it")
     revoke.add_argument("--dry-run", action="store_true", help="change nothing; show the token")
-    remove = region_command(noun(commands, "node"), "remove", "remove a node from the region permanently", _remove)
+    remove = region_command(
+        noun(commands, "node"),
+        "remove",
+        "remove a node from the region permanently",
+        _remove,
+        destructive=True,
+        examples=["n3"],
+    )
     remove.add_argument("node", metavar="NODE", help="the node to remove")
     remove.add_argument(
         "--stolen",
@@ -69,7 +84,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     access_key = noun(commands, "access-key")
     create = region_command(
-        access_key, "create", "create an access key; its secret is shown only once", _create_access_key
+        access_key, "create", "create an access key; its secret is shown only once", _create_access_key, custody=True
     )
     create.add_argument(
         "--account", required=True, metavar="DIGITS", help="the 12-digit account whose root user owns the key"
@@ -85,11 +100,18 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     add_file_options(create)
     region_command(access_key, "list", "list the region's access keys, without their secrets", _list_access_keys)
     deactivate = region_command(
-        access_key, "deactivate", "deactivate an access key, with immediate effect on all nodes", _deactivate_access_key
+        access_key,
+        "deactivate",
+        "deactivate an access key, with immediate effect on all nodes",
+        _deactivate_access_key,
+        destructive=True,
     )
     deactivate.add_argument("access_key_id", metavar="ID", help="the access key id")
     recover = access_key.add_parser(
-        "recover", help="create an operator access key after the last one was lost", description=RECOVER
+        "recover",
+        help="create an operator access key after the last one was lost",
+        description=RECOVER,
+        needs_linux=True,
     )
     recover.add_argument(
         "--config", type=Path, required=True, metavar="FILE", help="the configuration of a stopped node (TOML)"

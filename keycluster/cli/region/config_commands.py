@@ -18,9 +18,12 @@ CHECK_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = noun(commands, "config")
+    group = noun(commands, "config", needs_linux=True)
     check = group.add_parser(
-        "check", help="report errors and warnings in a configuration file", description=CHECK_DESCRIPTION
+        "check",
+        help="report errors and warnings in a configuration file",
+        description=CHECK_DESCRIPTION,
+        examples=["node.toml"],
     )
     check.add_argument("file", type=Path, metavar="FILE", help="the configuration (TOML)")
     check.add_argument(

@@ -26,6 +26,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "confirm the clocks after downtime or a jump, so that deletions resume",
         _confirm,
         description=DESCRIPTION,
+        custody=True,
+        added_flags={"0.4": ["--dry-run"]},
     )
     confirm.add_argument("--dry-run", action="store_true", help="only show the clocks and what would be destroyed")
 

@@ -39,14 +39,16 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     group = quorum.add_subparsers(title="commands", metavar="COMMAND", required=True)
     add_officer_commands(group)
     help_text = "set the officers and the threshold"
-    add_quorum_options(region_command(group, "set", help_text, _later("custody", "set_quorum"), description=SET))
-    region_command(group, "off", "stop requiring approval", _later("custody", "turn_off"))
+    add_quorum_options(
+        region_command(group, "set", help_text, _later("custody", "set_quorum"), description=SET, custody=True)
+    )
+    region_command(group, "off", "stop requiring approval", _later("custody", "turn_off"), custody=True)
     region_command(group, "show", "show the officers, the threshold and the open requests", _later("custody", "show"))
     help_text = "get approvals for a program's request"
     collect = region_command(group, "collect", help_text, _later("custody", "collect"), description=COLLECT)
     collect.add_argument("request_id", metavar="ID", help="the request's id, from the program's error")
     add_approvals_option(collect)
-    recover = offline_command(group, "recover", "replace lost officers, on a stopped node", RECOVER)
+    recover = offline_command(group, "recover", "replace lost officers, on a stopped node", RECOVER, needs_linux=True)
     recover.add_argument(
         "--config", type=Path, required=True, metavar="FILE", help="the configuration of a stopped node (TOML)"
     )

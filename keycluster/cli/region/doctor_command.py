@@ -16,7 +16,14 @@ DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = region_command(commands, "doctor", SUMMARIES["doctor"], _doctor, description=DESCRIPTION)
+    parser = region_command(
+        commands,
+        "doctor",
+        SUMMARIES["doctor"],
+        _doctor,
+        description=DESCRIPTION,
+        examples=["--endpoints operator.json", "--ignore zones --json"],
+    )
     parser.add_argument(
         "--ignore",
         action="append",

@@ -49,16 +49,18 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     links = region.add_parser("link", help="manage links to other regions", description=STEPS).add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
-    offer = region_command(links, "offer", "print this region's offer of a link (operators only)", _offer)
+    offer = region_command(links, "offer", "print this region's offer of a link (operators only)", _offer, custody=True)
     _add_peer(offer)
     offer.add_argument("--account", action="append", help="an account with the same owner in both regions; repeatable")
-    accept = region_command(links, "accept", "accept the other region's offer (operators only)", _accept)
+    accept = region_command(links, "accept", "accept the other region's offer (operators only)", _accept, custody=True)
     _add_peer(accept)
     accept.add_argument("--offer", type=Path, metavar="FILE", required=True, help="the other region's offer")
     accept.add_argument("--fingerprint", required=True, help="its fingerprint, from that region's operator")
     accept.add_argument("--address", action="append", metavar="HOST:PORT", help=ADDRESS)
     region_command(links, "list", "list the links, with their state and lag (operators only)", _list)
-    update = region_command(links, "update", "change a link's accounts or addresses (operators only)", _update)
+    update = region_command(
+        links, "update", "change a link's accounts or addresses (operators only)", _update, custody=True
+    )
     _add_peer(update)
     update.add_argument("--add-account", action="append", metavar="ACCOUNT", help="list this account; repeatable")
     update.add_argument(
@@ -70,14 +72,21 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--reported-addresses", action="store_true", help="use the addresses that the other region reports"
     )
     confirm_help = "resume a link after a restore or recovery (operators only)"
-    confirm = region_command(links, "confirm", confirm_help, _confirm, description=CONFIRM)
+    confirm = region_command(links, "confirm", confirm_help, _confirm, description=CONFIRM, custody=True)
     _add_peer(confirm)
     confirm.add_argument(
         "--before-applications",
         action="store_true",
         help="catch up although the restore isn't confirmed; first run `region confirm-restore --replay --no-confirm`",
     )
-    remove = region_command(links, "remove", "remove a link (operators only)", _remove, description=REMOVE)
+    remove = region_command(
+        links,
+        "remove",
+        "remove a link (operators only)",
+        _remove,
+        description=REMOVE,
+        added_flags={"0.4": ["--dry-run"]},
+    )
     _add_peer(remove)
     add_dry_run(remove)
 

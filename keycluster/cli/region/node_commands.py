@@ -10,6 +10,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.recovery_shares import add_share_options
 from keycluster.cli.common.trail_files import add_bucket_options
+from keycluster.cli.common.traits import Traits
 from keycluster.node.main import add_server_options, run_kms_node
 
 NODE_DESCRIPTION = (
@@ -37,13 +38,45 @@ RECOVER_DESCRIPTION = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    for subject, name, help_text, description, run in (
-        ("node", "run", "run one node of a region", NODE_DESCRIPTION, _node),
-        ("region", "init", "create the first node of a new region", INIT_DESCRIPTION, _init),
-        ("node", "join", "create a node and join it to a region", JOIN_DESCRIPTION, _join),
-        ("region", "recover", "recover a region from one node after losing the quorum", RECOVER_DESCRIPTION, _recover),
+    for subject, name, help_text, description, run, traits in (
+        (
+            "node",
+            "run",
+            "run one node of a region",
+            NODE_DESCRIPTION,
+            _node,
+            Traits(needs_linux=True, examples=["--config node.toml"]),
+        ),
+        (
+            "region",
+            "init",
+            "create the first node of a new region",
+            INIT_DESCRIPTION,
+            _init,
+            Traits(
+                needs_linux=True,
+                examples=["--config node.toml --endpoints operator.json"],
+                added_flags={"0.4": ["--custodian"]},
+            ),
+        ),
+        (
+            "node",
+            "join",
+            "create a node and join it to a region",
+            JOIN_DESCRIPTION,
+            _join,
+            Traits(needs_linux=True, examples=["--config node.toml --token-file token.txt"]),
+        ),
+        (
+            "region",
+            "recover",
+            "recover a region from one node after losing the quorum",
+            RECOVER_DESCRIPTION,
+            _recover,
+            Traits(needs_linux=True),
+        ),
     ):
-        parser = noun(commands, subject).add_parser(name, help=help_text, description=description)
+        parser = noun(commands, subject).add_parser(name, help=help_text, description=description, **traits)
         parser.set_defaults(run=run)
         if name == "run":
             add_server_options(parser)

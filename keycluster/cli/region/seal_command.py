@@ -38,7 +38,7 @@ TEST_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = noun(commands, "seal")
+    group = noun(commands, "seal", needs_linux=True)
     parsers = {}
     for name, help_text, description, run in (
         ("list", "list a node's seals", LIST_DESCRIPTION, _list),

@@ -21,7 +21,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--rate, sends requests to an existing region at that fixed rate (open loop) and reports their latency. With "
         "--ramp, finds the highest rate that the region serves within a latency limit."
     )
-    parser = noun(commands, "test").add_parser("bench", help=help_text, description=description)
+    parser = noun(commands, "test").add_parser("bench", help=help_text, description=description, needs_linux=True)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
         "--seconds",

@@ -43,7 +43,16 @@ NOT_WITH_REPLAY: Final[dict[str, object]] = {
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search for bugs with deterministic simulation and fault injection"
     parser = noun(commands, "test").add_parser(
-        "simulate", help=help_text, description=f"{help_text}. See docs/internals/simulation.md."
+        "simulate",
+        help=help_text,
+        description=f"{help_text}. See docs/internals/simulation.md.",
+        needs_linux=True,
+        renamed_flags={
+            "--on": "--scheduler",
+            "--limit": "--run-timeout",
+            "--region": "--whole-region",
+            "--replay": "--rerun",
+        },
     )
     simulator = parser.add_mutually_exclusive_group()
     simulator.add_argument("--core", action="store_true", help="simulate only the Raft cores and leases (default)")

@@ -44,7 +44,7 @@ DESCRIPTION = (
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search for bugs by killing, pausing and partitioning real processes"
-    parser = noun(commands, "test").add_parser("torture", help=help_text, description=DESCRIPTION)
+    parser = noun(commands, "test").add_parser("torture", help=help_text, description=DESCRIPTION, needs_linux=True)
     parser.add_argument(
         "--dir", type=Path, required=True, metavar="DIR", help="a new or existing `keycluster dev` directory"
     )

@@ -20,7 +20,16 @@ DESCRIPTION: Final = (
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     summary = "list lost keys in a backup or an archive, or bring them back"
-    parser = region_command(noun(commands, "key"), "take-back", summary, _run, description=DESCRIPTION)
+    parser = region_command(
+        noun(commands, "key"),
+        "take-back",
+        summary,
+        _run,
+        description=DESCRIPTION,
+        custody=True,
+        needs_linux=True,
+        examples=["s3://kms", "s3://kms 1234abcd-12ab-34cd-56ef-1234567890ab"],
+    )
     parser.add_argument(
         "backup", metavar="BACKUP", help="an archive, a timeline, a backup, or a stopped node's data directory"
     )

@@ -26,7 +26,29 @@ SEAL_HELP: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("setup", help=SUMMARIES["setup"], description=DESCRIPTION)
+    parser = commands.add_parser(
+        "setup",
+        help=SUMMARIES["setup"],
+        description=DESCRIPTION,
+        needs_linux=True,
+        examples=[
+            "--new-region on-prem-1 --az room-a --seal tang:http://tang.example.net --bucket s3://kms",
+            "--join --seal tang:http://tang.example.net",
+            "--restore s3://kms --az room-a --seal tang:http://tang.example.net",
+        ],
+        added_flags={
+            "0.5": [
+                "--restore",
+                "--region",
+                "--shares-file",
+                "--until",
+                "--lose-later-keys",
+                "--partial",
+                "--trust-log",
+                "--hidden-versions",
+            ]
+        },
+    )
     parser.set_defaults(drops_root_itself=True, run=_run)
     parser.add_argument("--json", action="store_true", help="print JSON, and ask nothing")
     goal = parser.add_mutually_exclusive_group()
