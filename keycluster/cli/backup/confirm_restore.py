@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.confirmation import confirm
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
@@ -130,14 +131,14 @@ def _run(options: argparse.Namespace, output: Output) -> int:
 
 
 def _confirm(options: argparse.Namespace) -> None:
-    async def confirm(client: "KeyClient") -> list[str]:
+    async def send(client: "KeyClient") -> list[str]:
         status = await client.node_status(timeout=options.timeout)
         if status.condition is not None and status.condition.release and (await client.describe_restore()).is_rollback:
             await _check_all_rolled_back(client, [one.node_id for one in status.members if one.state == "active"])
         await client.confirm_restore(timeout=options.timeout)
         return [link.peer_region for link in status.links if link.state in ("held", "syncing")]
 
-    for peer in with_client(options, confirm):
+    for peer in with_client(options, send):
         print(
             f"keycluster: warning: this region hasn't caught up with {peer}, and lacks the revocations made there. Run "
             f"`keycluster region link confirm {peer}` and `keycluster region compare`",
@@ -318,11 +319,9 @@ def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse"
 def _ask(count: int, *, will_confirm: bool) -> None:
     """Asks the operator to confirm. Raises CommandFailed if they don't."""
     then = " and confirm the restore" if will_confirm else ""
-    sys.stdout.flush()
-    print(f"replay {count:,} revocations{then}? [y/N] ", end="", file=sys.stderr, flush=True)
-    answer = b"" if sys.stdin is None else sys.stdin.buffer.readline(100)
-    if answer.strip().lower() not in (b"y", b"yes"):
-        raise CommandFailed("nothing was changed", hint=None if answer else "--yes replays without asking")
+    answer = confirm(f"replay {count:,} revocations{then}?", prompt="[y/N]", accepts_y=True)
+    if not answer:
+        raise CommandFailed("nothing was changed", hint="--yes replays without asking" if answer is None else None)
 
 
 def _send(options: argparse.Namespace, tasks: "Sequence[Task]", *, dry_run: bool) -> None:

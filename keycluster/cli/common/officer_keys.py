@@ -23,6 +23,7 @@ from keycluster.cli.common.approval_files import (
     request_lines,
     write_signed_file,
 )
+from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.file_kinds import SEALED_MAGIC, FileKind
 from keycluster.cli.common.files import written
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
@@ -108,7 +109,7 @@ def approve(options: argparse.Namespace, output: Output) -> None:
         raise CommandFailed(f"the request expired at {when(expiry_of(request))}", hint="have the command run again")
     print(*request_lines(request), sep="\n", file=sys.stderr)
     if not options.yes:
-        confirm("Approve this?", otherwise="nothing was approved")
+        require_confirmation("Approve this?", otherwise="nothing was approved")
     key = _private_key(options.key, options.passphrase_file)
     try:
         name = officer_name(public_der(key.public_key()), request)
@@ -122,12 +123,11 @@ def approve(options: argparse.Namespace, output: Output) -> None:
     )
 
 
-def confirm(question: str, *, otherwise: str) -> None:
+def require_confirmation(question: str, *, otherwise: str) -> None:
     """Raises CommandFailed with the text `otherwise`, unless the user answers yes at a terminal."""
-    if sys.stdin is None or not sys.stdin.isatty():
+    if not has_terminal():
         raise CommandFailed(f"{otherwise}: confirm at a terminal, or give --yes", status=2)
-    print(f"{question} Type yes: ", end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip().lower() != "yes":
+    if not confirm(question):
         raise CommandFailed(otherwise)
 
 

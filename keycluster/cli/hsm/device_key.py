@@ -7,7 +7,7 @@ from typing import Any, Final
 import trio
 
 from keycluster.cli.common.hsm_tenant import OfficerSession, report_change
-from keycluster.cli.common.officer_keys import confirm
+from keycluster.cli.common.officer_keys import require_confirmation
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
@@ -46,7 +46,7 @@ def adopt(options: argparse.Namespace, output: Output) -> int:
         question = (
             f"If device key {key} is lost, its data is lost, whatever the backups. This can't be undone. Adopt it?"
         )
-        confirm(question, otherwise="nothing was adopted")
+        require_confirmation(question, otherwise="nothing was adopted")
     spread = session.run(send)
 
     statuses = session.run(lambda officer, _known, _environment: officer.statuses())

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.hsm_tenant import EARLIER_ATTEMPT_TEXT, NOT_REACHED, OfficerSession, warn
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import new_recovery_key
@@ -218,10 +219,9 @@ def _confirm(plan: RotationPlan, renewal_days: int, options: argparse.Namespace,
     again = f"if this is right, run the command with --confirm {plan.confirmation_code}"
     if options.confirm is not None:
         raise CommandFailed("--confirm doesn't match the members and clients above: nothing was rotated", hint=again)
-    if output.json or sys.stdin is None or not os.isatty(0):
+    if output.json or not has_terminal():
         raise CommandFailed("the members and clients above must be confirmed: nothing was rotated", hint=again)
-    print("Is every one of them yours? Type yes to rotate: ", end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip().lower() != "yes":
+    if not confirm("Is every one of them yours?", prompt="Type yes to rotate:"):
         hint = "--remove NODE leaves a member out. Revoke unknown certificates, and reset the users of unknown regions"
         raise CommandFailed("nothing was rotated", hint=hint)
 

@@ -5,6 +5,7 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cluster import features
@@ -49,9 +50,8 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
     print(f"warning: {printable(loss.text)}", file=sys.stderr, flush=True)
     if options.yes:
         return
-    if not output.json and sys.stdin is not None and sys.stdin.isatty():
-        print(f"Remove {options.node} anyway? Type yes: ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip() == "yes":
+    if not output.json and has_terminal():
+        if confirm(f"Remove {options.node} anyway?"):
             return
     elif not loss.is_avoidable:
         return

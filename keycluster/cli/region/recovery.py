@@ -3,14 +3,14 @@
 Nothing is changed until the operator has seen the possible data loss and confirmed.
 """
 
-import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import trio
 
+from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.environment_file import use_bucket_variables
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
@@ -31,8 +31,6 @@ from keycluster.node.membership.recovery import (
 from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.seals.sealing import SealedFile
 from keycluster.node.storage.data_directory import is_rolled_back
-
-YES: Final = "yes"
 
 
 def recover_region(
@@ -74,9 +72,8 @@ async def _recover(
     await check_others_are_gone(survivor, config, secrets=secrets, environment=environment)
     if not output.json:
         print("\n".join(_report(config, survivor, archive)), flush=True)
-    if not is_agreed and not output.json and sys.stdin is not None and sys.stdin.isatty():
-        print(f"\nMake {config.node} the only voter? Type {YES}: ", end="", file=sys.stderr, flush=True)
-        is_agreed = sys.stdin.readline().strip() == YES  # Nothing else runs on this event loop.
+    if not is_agreed and not output.json and has_terminal():
+        is_agreed = bool(confirm(f"\nMake {config.node} the only voter?"))  # Nothing else runs on this event loop.
     if is_agreed:
         sealed_file = SealedFile(
             folder.secrets, folder.seal, data=config.data, disk=environment.disk, entropy=environment.entropy

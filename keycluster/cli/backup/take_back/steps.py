@@ -15,6 +15,7 @@ from keycluster.cli.backup.destinations import ObjectsUnusable
 from keycluster.cli.backup.hidden_versions import pointing_to_hidden_versions
 from keycluster.cli.backup.take_back.lost_keys import KeyCopy, LostKey
 from keycluster.cli.backup.take_back.search import FOREIGN_HINT, KeySearch, RunningRegion
+from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.trail_files import parse_source
@@ -183,11 +184,8 @@ def _review(entries: list[dict[str, Any]], options: argparse.Namespace, output: 
         print("\n".join(f"    {printable(line)}" for line in policy.expandtabs(4).splitlines()))
     if options.yes or not entries:
         return
-    if not output.json and sys.stdin is not None and sys.stdin.isatty():
-        sys.stdout.flush()
-        print(f"Take back {counted(len(entries), 'key')}? Type yes: ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip() == "yes":
-            return
+    if not output.json and has_terminal() and confirm(f"Take back {counted(len(entries), 'key')}?"):
+        return
     raise CommandFailed("nothing was changed", hint="--yes accepts the policies, and --default-policy replaces them")
 
 
