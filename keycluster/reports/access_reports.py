@@ -84,6 +84,7 @@ async def key_access(
     Raises ValidationException if `principal_filter` names no known principal.
     """
     principals: list[PrincipalAccess] = []
+    # Also ask for the actions with which a principal could obtain the named ones.
     needed = action_names and tuple(dict.fromkeys((*action_names, *_ESCALATING, *_BY_REENCRYPTING.values())))
     # The filter applies last, because a selected principal's path may lead through any role. It needs the
     # principals without access too, to tell them from a mistyped name.
@@ -94,19 +95,21 @@ async def key_access(
         extend(principals, page.principals)
         progress(len(principals))
     graph = await RoleGraph.load(client, principals, progress=lambda count: progress(len(principals) + count))
-    sessions, actions = (
-        await LiveSessions.load(client, page.key_arn),
-        tuple(dict.fromkeys(action_names or page.actions)),
-    )
+    sessions = await LiveSessions.load(client, page.key_arn)
+    actions = tuple(dict.fromkeys(action_names or page.actions))
+
+    # Separate the principals that have access from those that could give it to themselves, through the key or IAM.
     is_multi_region = ":key/mrk-" in page.key_arn
     escalating = {action for action in _ESCALATING if is_multi_region or action != "kms:ReplicateKey"}
     direct = _only(principals, actions.__contains__, include_denied=include_denied)
     empowered = [
         each for row in principals for each in _only([row], (escalating | _reencryptions(row, actions)).__contains__)
     ]
+    # AssumeRole is no escalation by itself: the paths below follow it.
     empowered += _only(graph.identity_access, ASSUME_ROLE.__ne__)
     paths = list(graph.paths_to(direct, sessions))
     escalations = [*_direct_paths(empowered), *graph.paths_to(empowered, sessions)]
+
     entries = list(
         dict.fromkeys([row.principal for row in principals] + [path.principal for path in paths + escalations])
     )
@@ -115,6 +118,8 @@ async def key_access(
         trusts = (path.steps[0].decision for path in paths + escalations if path.type == "provider")
         conditions = [condition.text for decision in trusts for condition in decision.conditions]
         selection = await resolve_principal(client, principal_filter, entries, sessions, trust_conditions=conditions)
+
+    # Omissions are judged before the filter, because the selected principal may hold a session that couldn't be listed.
     types = {path.type for path in (*_direct_paths(direct), *paths, *escalations)}
     return KeyAccessReport(
         key_arn=page.key_arn,

@@ -54,10 +54,14 @@ async def resolve_principal(
         selection.meanings.append(meaning)
         selection.entries.update(entry for entry in entries if _identity(entry) in identities)
 
-    matching = list(filter(selector(name, own_account=sessions.account), entries))
+    # Another account decides which of its principals get its access, so any of its entries may apply.
     if (account := _ACCOUNT.fullmatch(name)) and account[1] != sessions.account:
         its_entries = {entry for entry in entries if account_of(entry) == account[1]}
         return Selection({*its_entries, "*"}, [f"account {account[1]}, whose own policies can't be read"])
+
+    # Collect every meaning: stopping at a user would hide the access of a session with the same name. "*" matches every
+    # name, so it must not make a mistyped one count as known.
+    matching = list(filter(selector(name, own_account=sessions.account), entries))
     if named := [entry for entry in matching if entry != "*" or name == "*"]:
         select(_listed(named), named)
     if live := [
@@ -65,18 +69,10 @@ async def resolve_principal(
     ]:
         arns = sorted(set(map(sessions.arn_of, live)))
         select(f"the session of {_listed(arns)}", arns)
-    subject = name.removeprefix(WEB_IDENTITY)
-    starters = ((sessions.starter(each), each) for each in sessions.all)
-    started = [
-        each for starter, each in starters if starter.type == "token" and starter.principal.endswith(f":{subject}")
-    ]
-    if started or subject != name or any(f'"{subject}"' in text for text in trust_conditions):
-        # Its roles too: a session that it has chained through another account names only those.
-        # A subject that has no session may be mistyped, so then all holders of tokens are shown.
-        tokens = (entry for entry in entries if entry.startswith(WEB_IDENTITY) and (subject in entry or not started))
-        providers = (entry for entry in entries if ":oidc-provider/" in entry)
-        meaning = "a token's subject, which has a provider's access only if it meets the conditions"
-        select(meaning, (*tokens, *providers, *map(sessions.arn_of, started)))
+    if (holders := _token_holders(name, entries, sessions, trust_conditions)) is not None:
+        select("a token's subject, which has a provider's access only if it meets the conditions", holders)
+
+    # The remaining meanings need IAM permissions. Without those, the report says what it couldn't check.
     try:
         if users := await _users(client, name, f"arn:{sessions.partition}:iam::{sessions.account}:user/"):
             select(*users)
@@ -89,16 +85,39 @@ async def resolve_principal(
             select(f"the unique id of {_listed(owners)}", owners)
     except AccessDeniedException:
         selection.left_out.append(f"whether {name!r} is a unique id: that needs iam:ListUsers or iam:ListRoles")
+
     if not selection.meanings:
         unchecked = "".join(f" Not checked: {text}." for text in (*selection.left_out, *sessions.left_out))
         raise ValidationException(f"{name!r} names no known principal. {_KINDS_TEXT}{unchecked}")
+    # The sessions of another account's roles can't be listed, and this principal may hold one.
     if others := sorted({account_of(each) for each in entries if ":user/" not in each} - {"", sessions.account}):
         selection.left_out.append(
             f"whether {name!r} also names a principal of account {_listed(others)}, or has a session of a role there. "
             "Only that account can tell; give its number to see its access"
         )
+    # Public access is every principal's access.
     selection.entries.add("*")
     return selection
+
+
+def _token_holders(
+    name: str, entries: Collection[str], sessions: LiveSessions, trust_conditions: Iterable[str]
+) -> list[str] | None:
+    """Returns the principals that may stand for the token subject `name`, or None if it isn't a subject."""
+    subject = name.removeprefix(WEB_IDENTITY)
+    starters = ((sessions.starter(each), each) for each in sessions.all)
+    started = [
+        each for starter, each in starters if starter.type == "token" and starter.principal.endswith(f":{subject}")
+    ]
+    # No list of subjects exists. A name is one if it has a session, has the prefix, or is in a trust policy.
+    if not (started or subject != name or any(f'"{subject}"' in text for text in trust_conditions)):
+        return None
+
+    # A subject that has no session may be mistyped, so then all holders of tokens are shown.
+    tokens = (entry for entry in entries if entry.startswith(WEB_IDENTITY) and (subject in entry or not started))
+    providers = (entry for entry in entries if ":oidc-provider/" in entry)
+    # Its roles too: a session that it has chained through another account names only those.
+    return [*tokens, *providers, *map(sessions.arn_of, started)]
 
 
 async def _users(client: KeyClient, name: str, user_prefix: str) -> tuple[str, list[str]] | None:

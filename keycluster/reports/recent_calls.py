@@ -248,6 +248,7 @@ async def _affected(
     """Also returns the number of groups that were decided in time."""
     worse: list[tuple[_Calls, AccessDecision]] = []
     done, deadline = 0, anyio.current_time() + seconds
+    # The first batch is decided even without time left, so that a slow search still gives a result.
     while done < len(groups) and (not done or anyio.current_time() < deadline):
         batch = [(group, group.possible_calls(sessions)) for group in groups[done : done + CALLS_PER_REQUEST]]
         results = iter(await decide([call for _, calls in batch for call in calls]))
@@ -260,9 +261,12 @@ async def _affected(
         for group, decision in worse
     ]
     of_last = iter(await decide([call for call in last_calls if call is not None]))
+
+    # Merge the groups that have the same caller, action and decision.
     affected: dict[tuple[str, str, AccessDecision], AffectedCalls] = {}
     for (group, of_all), call in zip(worse, last_calls, strict=True):
         last = None if call is None else next(of_last)
+        # The last call's values decide only for a group of one. Earlier calls may have had other values.
         decision = _worse_decision([last]) if last is not None and group.count == 1 else of_all
         if decision is not None:
             at = (group.last.principal or group.last_call.account, group.last_call.action_name, decision)

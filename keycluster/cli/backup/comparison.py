@@ -54,6 +54,7 @@ def compare(options: argparse.Namespace, output: Output) -> int:
 
     async def read_both() -> tuple[_Side, _Side]:
         async with client_for(own, options.timeout) as near, client_for(other, options.timeout) as far:
+            # Until the link has caught up, materials may differ only because they are still on their way.
             if not await _has_caught_up(near, other.region):
                 unchecked.append(f"the keys' final materials, because the link to {other.region} isn't active")
             sides = await _read_side(near, other.region), await _read_side(far, own.region)
@@ -61,9 +62,12 @@ def compare(options: argparse.Namespace, output: Output) -> int:
             unchecked.extend(f"the revocations whose records node {node} hasn't delivered" for node in late)
             return sides
 
+    # List the trail before the delivery: if that adds no file, this isn't the other region's trail.
     earlier_files = recent_files(options.trail) if options.trail else set()
     here, there = run_calls(read_both)
     differences = [dict(zip(DIFFERENCES, row, strict=True)) for row in _differences(here, there)]
+
+    # Revocations of access keys, grants and IAM policies don't show in the keys, only in the other region's trail.
     since, revocations = options.since, []
     if since is None and here.restore.backup_time is not None:
         since = datetime.fromtimestamp(here.restore.backup_time, UTC) - MARGIN
@@ -74,6 +78,7 @@ def compare(options: argparse.Namespace, output: Output) -> int:
     else:
         rows = _revocations(there, since, options.trail, earlier_files, unchecked)
         revocations = [dict(zip(REVOCATIONS, row, strict=True)) for row in rows]
+
     if differences and not output.json:
         output.table(
             ("KEY", "ACCOUNT", "DIFFERS IN", here.name, there.name),
@@ -93,6 +98,7 @@ def compare(options: argparse.Namespace, output: Output) -> int:
         )
     lines += (f"not checked: {printable(line)}" for line in unchecked)
     output.result({"Differences": differences, "Revocations": revocations, "NotChecked": unchecked}, lines=lines)
+    # An incomplete comparison fails too, so that a script doesn't take it for agreement.
     return int(bool(differences or revocations or unchecked))
 
 

@@ -165,10 +165,12 @@ async def _check_all_rolled_back(client: "KeyClient", nodes: Sequence[str]) -> N
 
 def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     from keycluster.node.audit_tools.replay.plan import Status
-    from keycluster.node.audit_tools.replay.rounds import in_rounds
 
     if options.replay and output.json and not options.yes:
         raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
+
+    # Dry runs find what each revocation would change. Policies name users, so their dry runs would mislead while a user
+    # still has an earlier name.
     review = _review(options, output)
     planned = review.tasks(Status.TO_REPLAY, Status.UNSIGNED)
     _send(options, [task for task in planned if not task.needs_renames], dry_run=True)
@@ -181,19 +183,15 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
             review.as_json(is_confirmed=False), lines=["nothing was changed: add --replay to replay the revocations"]
         )
         return 0
+
     tasks, predicted = review.tasks(Status.TO_REPLAY), review.lockouts()
     if not options.yes:
         _ask(len(tasks), will_confirm=not review.obstacles() and not options.no_confirm)
+    # These had nothing to revoke in their dry runs, but the tasks before them may change that.
     tasks += (task for task in review.tasks(Status.NOTHING_TO_REVOKE) if task.is_dependent)
-    for due in in_rounds(tasks):
-        must_wait = review.has_open_renames()
-        for task in due:
-            if task.needs_renames and must_wait:
-                task.status, task.note = (
-                    Status.FAILED,
-                    "a rename has failed: ignore it or free its name, and replay again",
-                )
-        _send(options, [task for task in due if task.status is not Status.FAILED], dry_run=False)
+    _replay(options, review, tasks)
+
+    # Look for obstacles again, because a task may have failed in the replay.
     obstacles = review.obstacles()
     if confirms := not obstacles and not options.no_confirm:
         _confirm(options)
@@ -202,6 +200,22 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     if obstacles:
         raise CommandFailed(f"the restore is not confirmed: {'; '.join(obstacles)}", hint=review.advice())
     return 0
+
+
+def _replay(options: argparse.Namespace, review: "Review", tasks: "Sequence[Task]") -> None:
+    from keycluster.node.audit_tools.replay.plan import Status
+    from keycluster.node.audit_tools.replay.rounds import in_rounds
+
+    for due in in_rounds(tasks):
+        must_wait = review.has_open_renames()
+        for task in due:
+            # After a failed rename, a Deny in this policy could lock out the wrong user.
+            if task.needs_renames and must_wait:
+                task.status, task.note = (
+                    Status.FAILED,
+                    "a rename has failed: ignore it or free its name, and replay again",
+                )
+        _send(options, [task for task in due if task.status is not Status.FAILED], dry_run=False)
 
 
 def _review(options: argparse.Namespace, output: Output) -> "Review":
@@ -217,10 +231,13 @@ def _review(options: argparse.Namespace, output: Output) -> "Review":
     restore = with_client(options, lambda client: client.describe_restore(timeout=options.timeout))
     backup_time, restore_time = _times(restore, options.since)
     keys = _public_keys(options, restore)
+
     # The plan spares what an operator has set since the restore, but only if the trail has those writes.
     earlier_files = recent_files(options.trail)
     late = with_client(options, deliver_records)
     delivered = recent_files(options.trail) - earlier_files
+
+    # Verify before reading, because the plan must know which writes a digest has signed.
     with open_sources(options.trail) as sources:
         with listing(), readings(None) as reading:
             earliest = earliest_date(
@@ -247,6 +264,8 @@ def _review(options: argparse.Namespace, output: Output) -> "Review":
                 accepts_unsigned=options.accept_unsigned,
                 root_manages=set(options.root_manages),
             )
+
+    # A mistyped id would silently replay the write that the operator meant to skip or amend.
     unknown = set(options.ignore) - {write.record.event.event_id for write in writes}
     if unknown:
         raise CommandFailed(f"--ignore: no write since the backup has the event id {min(unknown)}", status=MISTAKEN)
@@ -254,6 +273,9 @@ def _review(options: argparse.Namespace, output: Output) -> "Review":
     unknown = set(options.root_manages) - rescued
     if unknown:
         raise CommandFailed(f"--root-manages: no policy or tag of key {min(unknown)} is replayed", status=MISTAKEN)
+
+    # Problems are signs that revocations are missing. A trail without lost writes is one: it may be the wrong trail, or
+    # have been rolled back with the disks.
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
     # The disks' last write may have their time, which is rounded here.
@@ -263,6 +285,8 @@ def _review(options: argparse.Namespace, output: Output) -> "Review":
     elif not is_quiet and all(write.first.is_from(restore_time) for write in writes):
         proof = "and no digest of the day before" if restore.from_archive else "not even the backup"
         problems.append(f"the trail has no write of region {restore.region} since the backup, {proof}")
+
+    # Unlike problems, warnings don't keep the restore from being confirmed.
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
     warnings += (
         f"node {node} hasn't delivered its records, so a replay may overwrite changes made since the restore"

@@ -1,4 +1,4 @@
-"""Runs the commands of the HSM cluster's administrator (the officer), after unlocking the tenant directory."""
+"""Runs the commands of an HSM cluster's officer, after unlocking the tenant directory."""
 
 import argparse
 import sys

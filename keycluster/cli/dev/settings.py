@@ -83,7 +83,7 @@ class DevHsmCluster(Struct):
     region: str
     """The region whose custom key store uses the cluster."""
     token: TokenKind
-    """The kind of key storage (token) that all HSM nodes use. It can't change."""
+    """The kind of token that all HSM nodes use. It can't change."""
     nodes: list[DevHsm]
     has_store: bool = False
     """Whether `dev` has created and connected a store. Afterwards the user manages it."""

@@ -61,9 +61,7 @@ def add_to(
 ) -> None:
     """Adds the commands `enable-applications`, `user` and `key` to `keycluster hsm`.
 
-    `officers` is a function that adds one subcommand for the cluster's administrator, with the option for the
-    directory of the administrator's files. `later` is a function that defers importing a command's implementation
-    until the command runs.
+    `officers` adds one of the officer's commands. `later` defers importing a command's implementation until it runs.
     """
     officers(
         group,

@@ -343,10 +343,10 @@ def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
 
 
 def _revoke(revoke: Callable[[bytes], Spread], names: Sequence[bytes], command: str) -> list[NodeId]:
-    """Calls `revoke` for each named object, and returns the HSM nodes that haven't acknowledged all of those calls.
+    """Calls `revoke` for each named object, and returns the members that haven't acknowledged all of those calls.
 
-    Raises CommandFailed if too few nodes have stored a revocation. The error tells the user to retry with `command`, a
-    `keycluster hsm key` subcommand in which `{}` stands for the object's name.
+    Raises CommandFailed if too few members have stored a revocation. The error tells the user to retry with `command`,
+    a `keycluster hsm key` subcommand in which `{}` stands for the object's name.
     """
     missing, pending = set[NodeId](), dict[bytes, HsmRefusal]()
     for name in names:

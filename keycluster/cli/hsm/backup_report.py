@@ -1,4 +1,4 @@
-"""Describes the state of each HSM node's backups, for `hsm status` and `hsm backup …`."""
+"""Describes the state of each member's backups, for `hsm status` and `hsm backup …`."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any

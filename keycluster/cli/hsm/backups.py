@@ -147,8 +147,8 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
 def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tuple[BackupFile, FetchedBackup]:
     """Fetches a backup from the HSM cluster, verifies its signatures, and writes it to `file`.
 
-    The backup is also noted in the administrator's local journal, next to their CA files. A restore uses that journal
-    to repeat the revocations that were made after the backup. Raises CommandFailed.
+    The backup is also noted in the tenant directory's journal, from which a restore repeats the revocations that were
+    made after the backup. Raises CommandFailed.
     """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> FetchedBackup:
@@ -182,7 +182,7 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 def create(options: argparse.Namespace, output: Output) -> int:
     """Writes a backup of the HSM cluster to a file.
 
-    If the backup may lack some HSM node's updates, for example because the node didn't respond, the command prints a
+    If the backup may lack a member's updates, for example because the member didn't respond, the command prints a
     warning and returns exit status 1.
     """
     with new_backup_file(options.out) as file:
@@ -194,7 +194,7 @@ def create(options: argparse.Namespace, output: Output) -> int:
     output.result(value, lines=[f"{options.out} is written", *backup_lines(backup, fetched.content)])
     for node, why in fetched.missing.items():
         warn(f"updates that only {node} has aren't in the backup: {why}")
-    # These nodes missed a CA rotation, and the administrator has yet to review their updates from that time.
+    # These nodes missed a CA rotation, and the officer has yet to review their updates from that time.
     for node in fetched.set_aside:
         warn(f"the updates that {node} has set aside aren't in the backup: see `keycluster hsm rotate --resume`")
     return NOT_REACHED if fetched.missing or fetched.set_aside else 0
@@ -265,10 +265,10 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     header = file.header
 
     async def check_tenant() -> tuple[Tenant | None, str]:
-        """Checks that the backup can be restored on this node's type of HSM, and matches the administrator's CA.
+        """Checks that the backup can be restored on this node's type of HSM, and matches the tenant directory's CA.
 
-        Returns the unlocked CA and its passphrase. If the administrator has no CA files, it requires `--new-tenant`,
-        and returns None and a new passphrase. The caller then recreates the CA files from the backup.
+        Returns the unlocked CA and its passphrase. If there is no tenant directory, it requires `--new-tenant`,
+        and returns None and a new passphrase. The caller then recreates the directory from the backup.
         """
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):

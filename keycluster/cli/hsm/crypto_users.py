@@ -1,4 +1,4 @@
-"""The administrator's commands that enable and manage crypto users: `hsm enable-applications` and `hsm user …`."""
+"""The officer's commands that enable and manage crypto users: `hsm enable-applications` and `hsm user …`."""
 
 import argparse
 import re
@@ -63,8 +63,7 @@ LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their 
 def enable(options: argparse.Namespace, output: Output) -> int:
     """Lets crypto users keep their own keys in the HSM cluster.
 
-    This gives each HSM node the key-wrapping keys under which users' keys are replicated. Returns exit status 1 if a
-    node hasn't received them.
+    This gives each member the masking keys for users' keys. Returns exit status 1 if a member hasn't received them.
     """
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
@@ -325,7 +324,7 @@ async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
 
 
 async def _statuses_of(officer: Officer, name: str) -> list[CryptoUserStatus]:
-    """Returns a crypto user's status from each HSM node that knows the user. Raises CommandFailed if no node does."""
+    """Returns a crypto user's status from each member that knows the user. Raises CommandFailed if none does."""
     lists = await _user_lists(officer)
     found = [user for listed in lists.received.values() for user in listed.users if user.name == name]
     if not found:

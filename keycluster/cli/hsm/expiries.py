@@ -1,4 +1,4 @@
-"""Formats the times at which client certificates stop working, for the administrator's listings and `hsm status`."""
+"""Formats the times at which client certificates stop working, for the officer's listings and `hsm status`."""
 
 from collections.abc import Iterable
 from typing import Final

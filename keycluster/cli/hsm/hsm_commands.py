@@ -1,8 +1,8 @@
 """The arguments of `keycluster hsm …`, the commands for dedicated HSMs.
 
-Except for `hsm run`, `hsm kmip-key` and a crypto user's commands, they are run by the cluster's administrator, and need
-the directory with the cluster's CA (the tenant directory) and its passphrase. `init`, `join` and `renew` run on the
-member's machine; the others run on any machine that reaches the members.
+Except for `hsm run`, `hsm kmip-key` and a crypto user's commands, they are run by the officer, and need the tenant
+directory and its passphrase. `init`, `join` and `renew` run on the member's machine; the others run on any machine that
+reaches the members.
 """
 
 import argparse

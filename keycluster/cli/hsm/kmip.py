@@ -1,4 +1,4 @@
-"""The administrator's commands for KMIP clients: `hsm kmip-cert`, and `hsm service-user` applied to such a client."""
+"""The officer's commands for KMIP clients: `hsm kmip-cert`, and `hsm service-user` applied to such a client."""
 
 import argparse
 import re
@@ -154,7 +154,7 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
 
 
 def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
-    """Revokes a KMIP client certificate. Returns exit status 1 if an HSM node hasn't acknowledged that."""
+    """Revokes a KMIP client certificate. Returns exit status 1 if a member hasn't acknowledged that."""
     serial = _serial_of(options.serial)
     if not re.fullmatch("[0-9a-f]{1,40}", serial):
         raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
@@ -202,7 +202,7 @@ def shut_out(options: argparse.Namespace, output: Output) -> int:
 async def check_may_restore(name: str, link: HsmLink) -> None:
     """Checks that a deleted KMIP client can be readmitted safely.
 
-    Raises CommandFailed if the HSM node runs an older release, which would accept the client's old certificates again.
+    Raises CommandFailed if the member runs an older release, which would accept the client's old certificates again.
     """
     if (await read_status(link)).link_version < hsm_features.KMIP_REVOCATIONS.since:
         raise CommandFailed(f"{name} can't be let in, because its old certificates would work again: {UPGRADE_TEXT}")
@@ -267,7 +267,7 @@ def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, t
 
 
 def _certificates(records: MemberRecords, tenant: Path) -> list[ClientCertificate]:
-    """Returns the KMIP client certificates in the HSM nodes' `records` or in the local CA directory (`tenant`).
+    """Returns the KMIP client certificates in the members' `records` or in the tenant directory.
 
     They are sorted by client name and issue time.
     """

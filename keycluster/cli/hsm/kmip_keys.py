@@ -1,8 +1,8 @@
 """`keycluster hsm kmip-key …`: manages the keys of KMIP clients.
 
-These commands connect as an ordinary KMIP client, so the HSM nodes authorise, replicate and log their requests as
-usual. Even the cluster's administrator needs a KMIP client certificate to add a key for a group of clients. If the
-cluster requires M-of-N approval, issuing that certificate needs it too, so these commands can't bypass approval.
+These commands connect as an ordinary KMIP client, so the members authorise, replicate and log their requests as usual.
+Even the officer needs a KMIP client certificate to add a key for a group of clients. If the cluster has a quorum, it
+must approve that certificate, so these commands can't bypass it.
 """
 
 import argparse

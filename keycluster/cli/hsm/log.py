@@ -1,7 +1,7 @@
 """`keycluster hsm log`: reads a member's audit log and verifies its hash chain.
 
-The last verified position of each member's log is saved among the administrator's local files. The next run uses that
-position to detect a log that has since been truncated or rewritten.
+The last verified position of each member's log is saved in the tenant directory. The next run uses that position to
+detect a log that has since been truncated or rewritten.
 """
 
 import argparse
@@ -56,7 +56,7 @@ async def _show_remote(node: str | None, officer: Officer, known: KnownCluster, 
 
 
 def _show(checker: LogChecker, files: "Iterator[tuple[str, bytes]] | list[tuple[str, bytes]]", output: Output) -> str:
-    """Prints the entries of an HSM node's audit log. Returns why the log failed verification, or "" if it passed."""
+    """Prints the entries of a member's audit log. Returns why the log failed verification, or "" if it passed."""
     try:
         for file, content in files:
             for entry in checker.take(file, content):
@@ -95,7 +95,7 @@ def _files(folder: Path) -> Iterator[tuple[str, bytes]]:
 
 
 async def _remote_files(link: HsmLink) -> AsyncIterator[tuple[str, bytes]]:
-    """Downloads an HSM node's audit log files one after another, and yields each file's name and content."""
+    """Downloads a member's audit log files one after another, and yields each file's name and content."""
     name, offset, content = "", 0, bytearray()
     while True:
         part = await link.ask(ReadLog(name, offset), LogPart)

@@ -1,7 +1,6 @@
 """Generates a new HSM node's files from the options of `hsm init` and `hsm join`.
 
-These are its configuration, its environment file, and the files for its seal, which encrypts the node's secrets on
-disk.
+These are its configuration, its environment file, and the files for its seal.
 """
 
 import argparse
@@ -28,7 +27,6 @@ _HEAD: Final = "# A Keycluster HSM node. All settings: docs/reference/configurat
 def generate_files(options: argparse.Namespace, output: Output) -> None:
     """Writes a new HSM node's configuration and supporting files, if the command's options describe a node.
 
-    The supporting files are the environment file, and those for encrypting the node's secrets on disk (the seal).
     Idempotent. Raises CommandFailed or OSError.
     """
     if all(getattr(options, name, None) is None for name in (*REQUIRED, *OPTIONAL)):

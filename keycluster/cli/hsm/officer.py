@@ -1,4 +1,4 @@
-"""The commands of an HSM cluster's administrator (the officer): members, users, keys and zeroisation."""
+"""The officer's commands: members, users, keys and zeroisation."""
 
 import argparse
 import sys

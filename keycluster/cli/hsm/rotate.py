@@ -1,4 +1,4 @@
-"""`keycluster hsm rotate`: replaces an HSM cluster's CA, key-wrapping keys and backup encryption key."""
+"""`keycluster hsm rotate`: replaces an HSM cluster's CA, masking keys and recovery key."""
 
 import argparse
 import os
@@ -62,13 +62,13 @@ UNCERTAIN_HINT: Final = "keep all shares, and run the command again: it finds ou
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
-    """Replaces the HSM cluster's CA, key-wrapping keys and backup encryption key, or resumes doing so.
+    """Replaces the HSM cluster's CA, masking keys and recovery key, or resumes doing so.
 
     Returns exit status 1 in any of these cases:
 
-    - An HSM node still lacks its new certificate or the new key-wrapping keys.
-    - The new keys may be exposed, because a node may have received them before it was removed from the cluster.
-    - A node missed the rotation and accepted updates under the old CA, which the administrator must now review.
+    - A member still lacks its new certificate or the new masking keys.
+    - The new keys may be exposed, because a member may have received them before it was removed from the cluster.
+    - A member missed the rotation and accepted updates under the old CA, which the officer must now review.
     """
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
@@ -208,7 +208,7 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
 def _confirm(plan: RotationPlan, renewal_days: int, options: argparse.Namespace, output: Output) -> None:
     """Shows the members, regions and clients that will keep their access after the CA rotation.
 
-    Raises CommandFailed unless the administrator confirms that list, at the prompt or with its `--confirm` code.
+    Raises CommandFailed unless the officer confirms that list, at the prompt or with its `--confirm` code.
     """
     if options.confirm == plan.confirmation_code:
         return

@@ -117,9 +117,9 @@ def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
 
 
 def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:
-    """Prints a table of the number of objects of each kind on each HSM node.
+    """Prints a table of the number of objects of each kind on each member.
 
-    Nodes older than version 3 of the HSM link protocol report no counts, and are left out.
+    Members older than version 3 of the HSM link protocol report no counts, and are left out.
     """
     counts = {node: each.counts for node, each in statuses.items() if each.counts}
     kinds = dict.fromkeys(kind for each in counts.values() for kind in each)

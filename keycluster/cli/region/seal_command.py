@@ -229,9 +229,13 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     with as_editor(options.config):
         config, environment = _load(options.config)
     wanted = _replacement(options, config.seal) if replaces else _edited(options, config, environment)
+
+    # Note the caller before giving up root. A seal may name a program, and whoever can edit the configuration must not
+    # get that run as root.
     invoked_by = printable(os.environ.get("SUDO_USER") or f"uid {os.getuid()}")[:64]
     become_editor(options.config)
     become_owner(config.data)
+
     passphrases = _Passphrases(config.seal, is_lost=options.lost_passphrase)
     arguments: dict[str, Any] = {
         "config_file": options.config,
@@ -239,6 +243,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
         "ask_new": passphrases.new,
         "disk": environment.disk,
         "entropy": environment.entropy,
+        # A seal that is both removed and added is enrolled again, even with the same settings.
         "renewed": None if replaces else [seal.name for seal in wanted.each if seal.name in options.remove],
     }
     try:
@@ -246,6 +251,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
             try:
                 locked.callback(lock_data(config.data, environment.disk))
             except FolderInUse:
+                # A running node holds the lock, so the change must go through it.
                 is_changed = change_running(
                     config, wanted, invoked_by=invoked_by, is_passphrase_lost=options.lost_passphrase, **arguments
                 )
@@ -254,6 +260,8 @@ def _change(options: argparse.Namespace, output: Output) -> None:
         slots = slots_of(read_sealed(config.data, environment.disk))
     except SealError as error:
         raise CommandFailed(str(error)) from None
+
+    # A slot that no wanted seal matches still opens the node's secrets, so the operator must learn of it.
     paired = pair_slots(wanted, slots, owner_of(config, environment.disk))
     retained = [slot.name for slot in slots if slot not in paired.values()]
     _report_change(options, output, config, wanted, is_changed=is_changed, retained=retained)
