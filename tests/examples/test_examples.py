@@ -138,15 +138,16 @@ def test_the_column_guide_runs_and_its_job_resumes(first_steps: Path, monkeypatc
         assert "row 2: InvalidCiphertextException" in capsys.readouterr().out
         assert (names["find"]("new@example.com"), names["find"]("user99@example.com")) == ([5], [99])
 
-        database.execute("DELETE FROM customers WHERE id = 2")
         old_keys, hmac = [], {"key_spec": "HMAC_256", "key_usage": "GENERATE_VERIFY_MAC"}
         for alias, kind in (("alias/emails", {}), ("alias/email-index", hmac)):
             old_keys.append(client.describe_key(key_id=alias).key_metadata.arn)
             client.update_alias(alias_name=alias, target_key_id=client.create_key(**kind).key_metadata.arn)
         names["store"]({101: "user99@example.com"})
         assert sorted(names["find"]("user99@example.com")) == [99, 101]
-        assert names["re_encrypt"]() == 0
-        names["re_index"](rows_per_commit=40)
+        assert names["re_index"](rows_per_commit=40) == 1
+        assert "row 2: InvalidCiphertextException" in capsys.readouterr().out
+        database.execute("DELETE FROM customers WHERE id = 2")
+        assert (names["re_encrypt"](), names["re_index"]()) == (0, 0)
         for key in old_keys:
             client.disable_key(key_id=key)
         assert sorted(names["find"]("user99@example.com")) == [99, 101]

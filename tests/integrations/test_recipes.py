@@ -50,7 +50,7 @@ def test_sops_encrypts_and_needs_only_decrypt_to_decrypt(shell):
 def test_vault_unseals_itself_after_a_crash_unless_its_key_is_disabled(shell):
     recipe, port = Recipe("Vault"), str(free_port(2))
     shell.save({name: content.replace("8200", port) for name, content in recipe.files.items()})
-    prepare, serve, initialise = (script.replace("8200", port) for script in recipe.scripts)
+    prepare, serve, initialise, replace, retire = (script.replace("8200", port) for script in recipe.scripts)
     log = shell.directory / "vault.log"
 
     def is_sealed():
@@ -71,6 +71,11 @@ def test_vault_unseals_itself_after_a_crash_unless_its_key_is_disabled(shell):
     with server():
         shell.run(initialise)
         wait_for(lambda: is_sealed() is False)
+    shell.run(replace)
+    with server():
+        wait_for(lambda: is_sealed() is False)
+        wait_for(lambda: "post-unseal setup complete" in log.read_text())
+    shell.run(retire)
     with server():
         wait_for(lambda: is_sealed() is False)
     shell.run("keycluster key disable alias/vault")

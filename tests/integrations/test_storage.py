@@ -120,13 +120,14 @@ def test_seaweedfs(shell):
 
 
 def test_opentofu_state(shell):
-    apply, rotate, revoke = scripts_of(shell, "OpenTofu state")
+    apply, rotate, replace, revoke = scripts_of(shell, "OpenTofu state")
     assert 'password = "correct horse"' in shell.run(apply)
     state = (shell.directory / "state/terraform.tfstate").read_text()
     assert "encrypted_data" in state
     assert "correct horse" not in state
     assert shell.run(rotate).endswith('\n"correct horse"\n')
     check_uses_both_materials(shell, "state")
+    assert shell.run(replace).endswith('\n"correct horse"\n')
     assert "DisabledException" in shell.run(revoke, status=1)
 
 
@@ -180,22 +181,54 @@ def test_tink_keysets_for_columns(tmp_path):
     with workstation(tmp_path) as shell:
         shell.run("keycluster key create --alias alias/emails")
         assert shell.run(f'eval "$(keycluster env)"; {prefix_of("tink")}/bin/python columns.py') == output
+        replacement = """
+            from columns import *
+            old = kms.describe_key(KeyId="alias/emails")["KeyMetadata"]["Arn"]
+            kms.update_alias(AliasName="alias/emails", TargetKeyId=kms.create_key()["KeyMetadata"]["Arn"])
+            rewrap_keyset("deterministic")
+            kms.disable_key(KeyId=old)
+            reloaded = load_keyset("deterministic").primitive(daead.DeterministicAead)
+            print(reloaded.decrypt_deterministically(blob, b"customers.email"))
+        """
+        shell.save({"replace.py": textwrap.dedent(replacement)})
+        printed = shell.run(f'rm *.keyset; eval "$(keycluster env)"; {prefix_of("tink")}/bin/python replace.py')
+        assert printed == f"{output}b'user@example.com'\n"
+
+
+def test_column_moves_to_a_key_in_a_custom_key_store(shell, monkeypatch):
+    page = (TESTS.parent / "docs/keys/columns.md").read_text().partition("\n## Compact")[0]
+    commands, program = ("".join(re.findall(f"```{kind}\n(.*?)```", page, re.DOTALL)) for kind in ("sh", "python"))
+    shell.run(commands)
+    monkeypatch.chdir(shell.directory)
+    exec(program, names := {})
+    with names["client"] as kms:
+        names["store"]({101: "new@example.com"})
+        for _ in range(2):  # The second time, neither key has a material id.
+            old = kms.describe_key(key_id="alias/emails").key_metadata.arn
+            store = shell.region.read()["hsm"]["custom_key_store_id"]
+            new = kms.create_key(origin="AWS_CLOUDHSM", custom_key_store_id=store).key_metadata.arn
+            kms.update_alias(alias_name="alias/emails", target_key_id=new)
+            assert names["re_encrypt"]() == 0
+            kms.disable_key(key_id=old)
+            assert names["find"]("new@example.com") == [101]
+    names["engine"].dispose()
 
 
 def test_tink(shell):
-    encrypt, rotate, revoke = scripts_of(shell, "Tink", "tink")
+    encrypt, rotate, replace, revoke = scripts_of(shell, "Tink", "tink")
     assert shell.run(encrypt).endswith("\nan order\n")
     assert b"an order" not in (shell.directory / "old.enc").read_bytes()
     assert shell.run(rotate).endswith("\nan order\n")
     check_uses_both_materials(shell, "envelopes")
+    assert shell.run(replace).endswith("\nan order\n")
     assert "DisabledException" in shell.run(revoke, status=1)
     source = """
-        from envelopes import envelope
+        from envelopes import decrypt
         ciphertext = open("old.enc", "rb").read()
-        envelope.decrypt(ciphertext, b"orders")
+        decrypt(ciphertext, b"orders")
         disable()
         try:
-            envelope.decrypt(ciphertext, b"orders")
+            decrypt(ciphertext, b"orders")
         except Exception as error:
             print("DisabledException" in str(error))
     """
