@@ -18,6 +18,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from email.message import Message
 from functools import partial
@@ -27,7 +28,7 @@ from http.client import HTTPException, responses
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 from urllib.parse import quote, urlencode
-from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, Request, UnknownHandler
+from urllib.request import HTTPHandler, OpenerDirector, Request, UnknownHandler
 
 import trio
 from obstore.exceptions import AlreadyExistsError, BaseError
@@ -171,7 +172,7 @@ class S3Client:
         request = _signed_request(self._bucket, variables, method, name, query)
         try:
             if opener is None or opener[0] is not variables:
-                opener = self._opener = variables, _open_http(variables)
+                opener = self._opener = variables, _open_http(self._bucket, variables)
             with opener[1].open(request, timeout=self._request_s_max / RETRIES) as response:
                 body = response.read(RESPONSE_BYTES_MAX)
         except (OSError, HTTPException, ValueError) as error:
@@ -234,15 +235,21 @@ def _signed_request(
     return request
 
 
-def _open_http(environment: Mapping[str, str]) -> OpenerDirector:
+def _open_http(bucket: Bucket, environment: Mapping[str, str]) -> OpenerDirector:
     """Creates a client that trusts the CAs that `obstore` does, and follows no redirect."""
     context, opener = trusting(), OpenerDirector()
     # A Python that isn't the distribution's has a list of its own, which lacks the company's CAs.
     for path in filter(os.path.exists, _SYSTEM_CAS):
         context.load_verify_locations(path)  # `cadata` would hold the GIL, and so the event loop, for 50 ms.
+    for directory in filter(None, os.environ.get("SSL_CERT_DIR", "").split(os.pathsep)):
+        for file in filter(os.path.isfile, Path(directory).glob("*")):  # OpenSSL finds only those with hashed names.
+            with suppress(OSError):
+                context.load_verify_locations(file)
     if bundle := environment.get("AWS_CA_BUNDLE"):
         context.load_verify_locations(cadata=read_text(Path(bundle).read_bytes()).encode("ascii", "ignore").decode())
-    for handler in (HTTPHandler(), HTTPSHandler(context=context), UnknownHandler()):
+    config = _settings(bucket, environment)
+    route = choose_route(bucket, config.get("endpoint"), config["region"], os.environ)
+    for handler in (HTTPHandler(), route.https_handler(context), UnknownHandler()):
         opener.add_handler(handler)
     return opener
 

@@ -6,12 +6,15 @@ Left to themselves, `obstore` and `urllib` read the same variables differently: 
 from base64 import b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from ssl import SSLContext
 from typing import Final
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
-from urllib.request import Request
+from urllib.request import HTTPSHandler, Request
 
 from keycluster.cluster.dialling.proxy import is_exempt
-from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
+from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
+from keycluster.node.object_stores.tls_proxy import TlsProxyHandler
+from keycluster.node.system.variables import of_buckets
 
 _PORTS: Final = {"http": 80, "https": 443}
 _TRUE: Final = ("1", "true", "on", "yes", "y")  # As in `obstore`.
@@ -30,20 +33,25 @@ class S3Route:
             return {"proxy_url": self.endpoint, "proxy_excludes": _ALL_HOSTS}
         return {"proxy_url": self.proxy.geturl()}
 
+    def https_handler(self, context: SSLContext) -> HTTPSHandler:
+        if self.proxy is not None and self._nests_tls():
+            return TlsProxyHandler(_address_of(self.proxy), _login_headers(self.proxy), context)
+        return HTTPSHandler(context=context)
+
     def apply_to(self, request: Request) -> None:
-        """Makes a request of `urllib` use the proxy. Raises `ObjectStoreFailed`."""
-        if (proxy := self.proxy) is None:
-            return
-        if proxy.scheme != "http":  # `urllib` would send its CONNECT, with the password, in the clear.
-            raise ObjectStoreFailed("this request needs a proxy whose URL begins with http://")
-        login, _, address = proxy.netloc.rpartition("@")
-        request.set_proxy(address if proxy.port else f"{address}:{_PORTS['http']}", "http")
-        if login:
-            request.add_header("Proxy-Authorization", f"Basic {b64encode(unquote_to_bytes(login)).decode()}")
+        """Makes a request of `urllib` use the proxy, unless `https_handler` does that."""
+        if self.proxy is not None and not self._nests_tls():
+            request.set_proxy(_address_of(self.proxy), self.proxy.scheme)
+            for name, value in _login_headers(self.proxy).items():
+                request.add_header(name, value)
+
+    def _nests_tls(self) -> bool:
+        return self.proxy is not None and self.proxy.scheme == "https" and self.endpoint.startswith("https://")
 
 
 def choose_route(bucket: Bucket, endpoint: str | None, region: str, variables: Mapping[str, str]) -> S3Route:
     """Without an endpoint, the bucket is AWS's. Raises `ObjectStoreUnfit`."""
+    variables = of_buckets(variables)  # Only those that `setup` stores and `--env-file` applies.
 
     def value_of(name: str) -> str:
         return (variables.get(name) or variables.get(name.lower(), "")).strip()
@@ -57,6 +65,16 @@ def choose_route(bucket: Bucket, endpoint: str | None, region: str, variables: M
     if name and not is_exempt(exceptions, store.hostname or "", store.port or _PORTS[store.scheme]):
         proxy = _split(value_of(name), f"{bucket}: the environment variable {name}")
     return S3Route(endpoint, is_virtual_hosted, proxy)
+
+
+def _address_of(proxy: SplitResult) -> str:
+    address = proxy.netloc.rpartition("@")[2]
+    return address if proxy.port else f"{address}:{_PORTS[proxy.scheme]}"
+
+
+def _login_headers(proxy: SplitResult) -> dict[str, str]:
+    login = proxy.netloc.rpartition("@")[0]
+    return {"Proxy-Authorization": f"Basic {b64encode(unquote_to_bytes(login)).decode()}"} if login else {}
 
 
 def _split(url: str, subject: str) -> SplitResult:

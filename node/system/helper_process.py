@@ -18,12 +18,13 @@ import trio
 from keycluster.cluster.environment import HelperFailed, HelperProcess, Renewable, present
 from keycluster.node.system.helpers import piped_process
 from keycluster.node.system.operating_system import IS_LINUX
+from keycluster.node.system.variables import ROUTE
 
 LENGTH_BYTES: Final = 4
 MESSAGE_BYTES_MAX: Final = 4 << 20
 NICENESS: Final = 10
 """Not SCHED_IDLE: a process can't leave that again, and on a busy machine it would never respond."""
-READER_VARIABLES: Final = ("AWS_", "SSL_CERT_", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
+READER_VARIABLES: Final = ("AWS_", "TMPDIR", *ROUTE)
 """Prefixes of the environment variables that a helper needs to read the node's bucket, and for temporary files."""
 FRUGAL_VARIABLES: Final = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "1048576", "TOKIO_WORKER_THREADS": "2"}
 """Free heap space and threads' stacks count against the memory limit, and would grow with the machine's cores."""

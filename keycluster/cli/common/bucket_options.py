@@ -10,7 +10,7 @@ from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cluster.environment import BUCKET_VARIABLES, bucket_variables
-from keycluster.node.system.variables import CREDENTIALS, ROUTE, SESSION_TOKEN, overridden
+from keycluster.node.system.variables import CA_PATHS, CREDENTIALS, ROUTE, SESSION_TOKEN, overridden
 
 _HEAD: Final = """\
 # The environment of keycluster.service. It has secrets.
@@ -79,8 +79,8 @@ def _overridden(variables: Mapping[str, str], given: Mapping[str, str]) -> dict[
     if any(name in given and given[name] != variables.get(name) for name in CREDENTIALS):
         merged.pop(SESSION_TOKEN, None)  # It is valid only with the previous key.
     merged = overridden(merged, {**given, **bucket_variables(given)})
-    if given.get("AWS_CA_BUNDLE"):
-        merged["AWS_CA_BUNDLE"] = os.path.abspath(given["AWS_CA_BUNDLE"])
+    for name in filter(given.get, CA_PATHS):
+        merged[name] = os.path.abspath(given[name])
     return merged
 
 

@@ -1,11 +1,22 @@
 """Both HTTP clients of a bucket send the same request to the same server. Store and proxy are on loopback."""
 
+import socket
+import ssl
+from argparse import Namespace
+from contextlib import suppress
+from select import select
+
 import obstore
 import pytest
+from cryptography.hazmat.primitives import serialization
 
+from keycluster.cli.common.bucket_options import collect_variables
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
+from keycluster.node.identity.pki import to_pem
 from keycluster.node.object_stores.s3_client import S3Client
+from keycluster.node.system.variables import of_buckets
 from tests.support.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, without_proxies
+from tests.support.node.system.tls_parties import new_parties
 
 
 @pytest.fixture(autouse=True)
@@ -66,3 +77,71 @@ def test_malformed_proxy_is_named_and_not_quoted(monkeypatch):
     with misbehaving() as (address, _), pytest.raises(ObjectStoreUnfit, match="HTTP_PROXY is not a valid") as raised:
         read_with_both(address)
     assert SECRET not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR", "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"],
+)
+def test_setup_stores_a_route_variable_and_commands_apply_it(monkeypatch, name):
+    monkeypatch.setenv(name, "/value")
+    stored = collect_variables(CREDENTIALS, Namespace(env_file=None, s3_url=None), None, region={})
+    assert of_buckets(stored)[name] == "/value"
+
+
+@pytest.fixture
+def tls(tmp_path):
+    """A server's context. Its CA is in `cas/ca.pem`."""
+    parties = new_parties()
+    identity = parties.node("store", parties.client_ca).identity
+    key = serialization.load_der_private_key(identity.private_key, None).private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    (tmp_path / "cas").mkdir()
+    (tmp_path / "cas/ca.pem").write_text(to_pem(parties.client_ca.certificate))
+    (tmp_path / "server.pem").write_text(to_pem(identity.certificate) + key.decode())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.pem")
+    return context
+
+
+def check_both_read(address, server, *, prefix="", **variables):
+    content = server.objects[f"{prefix}/kms/large"] = bytes(range(256)) * 1000
+    client = S3Client(Bucket("kms", ""), {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address, **variables}, request_s_max=30)
+    assert bytes(client.request(obstore.get, "large").bytes()) == content
+    assert client.get("GET", "large", {})[1] == content
+
+
+def tunnel(handler):
+    handler.requests.append(handler.headers["Proxy-Authorization"])
+    handler.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+    handler.close_connection = True
+    with socket.create_connection(("127.0.0.1", handler.path.rpartition(":")[2])) as store, suppress(OSError):
+        other = {store: handler.connection, handler.connection: store}
+        while (ready := select(list(other), [], [], 30)[0]) and (content := ready[0].recv(1 << 16)):
+            other[ready[0]].sendall(content)
+
+
+@pytest.mark.slow
+def test_both_use_a_proxy_with_tls(monkeypatch, tmp_path, tls):
+    bundle = {"AWS_CA_BUNDLE": str(tmp_path / "cas/ca.pem")}
+    with misbehaving(tls=tls) as (address, store), misbehaving(tls=tls) as (proxy_address, proxy):
+        proxy.do_CONNECT = tunnel
+        monkeypatch.setenv("ALL_PROXY", proxy_address.replace("//", "//a:%40@"))
+        check_both_read(address, store, **bundle)
+        assert proxy.requests == ["Basic YTpA"] * 2
+        assert "Proxy-Authorization" not in store.last_headers
+
+        plain = address.replace("https", "http")
+        check_both_read(plain, proxy, prefix=plain, **bundle)
+
+        misnamed = {**CREDENTIALS, **bundle, "AWS_ENDPOINT_URL_S3": address.replace("127.0.0.1", "127.0.0.2")}
+        with pytest.raises(ObjectStoreFailed, match="mismatch"):
+            S3Client(Bucket("kms", ""), misnamed, request_s_max=30).get("GET", "large", {})
+
+
+@pytest.mark.slow
+def test_both_trust_a_directory_of_cas_without_hashed_names(monkeypatch, tmp_path, tls):
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path / "cas"))
+    with misbehaving(tls=tls) as (address, store):
+        check_both_read(address, store)

@@ -13,6 +13,7 @@ from typing import Final
 
 from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, template, unit_word
 from keycluster.cli.common.output import CommandFailed, printable
+from keycluster.cluster.dialling import proxy
 from keycluster.cluster.environment import Disk
 from keycluster.node.config import NodeConfig
 from keycluster.node.daemon.service_variables import replace_environment
@@ -21,13 +22,14 @@ from keycluster.node.seals.programs import HELPER_VARIABLES
 from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind
 from keycluster.node.startup.systemd import UNITS, is_booted, mount_unit
 from keycluster.node.system.installation import is_packaged
+from keycluster.node.system.variables import ROUTE
 
 USER: Final = "keycluster"
 UNIT: Final = "keycluster"
 PROGRAM_S_MAX: Final = 60.0
 _DROP_IN: Final = f"{UNIT}.service.d/setup.conf"
 _SECTIONS: Final = {"RequiresMountsFor": "[Unit]", "Wants": "[Unit]", "After": "[Unit]", "ReadWritePaths": "[Service]"}
-_APPLIED: Final = re.compile("|".join([r"AWS_\w+", r"(?i:\w+_PROXY)", "SSL_CERT_(?:FILE|DIR)", *HELPER_VARIABLES]))
+_APPLIED: Final = re.compile("|".join([r"AWS_\w+", *ROUTE, proxy.VARIABLE, *HELPER_VARIABLES]))
 """The service's variables that buckets and seals need. Others, such as OPENSSL_CONF, could load code into this process,
 which can regain root. A running process ignores `HELPER_VARIABLES`, and its children can't regain root."""
 
