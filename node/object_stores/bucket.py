@@ -237,6 +237,8 @@ class S3Bucket:
         except RequestRefused:
             raise refusal from None
         self._put_or_compare(name, content, metadata)
+        if refusal.is_transient:  # A rate limit doesn't tell whether the store overwrites objects.
+            return
         # Not earlier: if the credentials were at fault, the probe must be repeated once they are corrected.
         self._refuses_probe, self._keeps_objects = True, False
         log.info("the bucket refuses the probe, so objects are read before they are written", bucket=str(self))

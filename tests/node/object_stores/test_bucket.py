@@ -326,3 +326,13 @@ async def test_panic_of_the_client_ends_no_node(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("obstore.put", panic)
     with pytest.raises(ObjectStoreFailed, match="request valid"):
         await S3Bucket(BUCKET, CREDENTIALS).create(NAME, b"content")
+
+
+@pytest.mark.slow
+async def test_rate_limited_probe_is_repeated() -> None:
+    with misbehaving() as (address, state):
+        state.overwrite, store = (429, b"<Error><Code>SlowDown</Code></Error>"), bucket_at(address)
+        await store.create("first", b"content")
+        state.overwrite = None
+        await store.create("second", b"content")
+        assert "overwrites objects" in store.warning
