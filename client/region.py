@@ -22,7 +22,7 @@ from anyio.abc import TaskGroup
 from msgspec import Raw
 
 from keycluster.client.calls import Operation, R, reading
-from keycluster.client.connection import Connection, ConnectionLost, NotSentInTime
+from keycluster.client.connection import SIGN_OF_LIFE, Connection, ConnectionLost, NotSentInTime
 from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import Endpoints, NodeAddress, split_address
 from keycluster.client.environment import ClientEnvironment, Connect
@@ -303,7 +303,8 @@ class Region:
                         self._raise_outcome(tries, operation)
                     else:
                         if not reply.failed:
-                            node.mark_answered()
+                            if operation.name != SIGN_OF_LIFE:  # A node answers that even without a lease.
+                                node.mark_answered()
                             return _decode(operation, reply)
                         self._take_failure(node, tries, reply, operation.name)
                 tries.failed_at.append(node)

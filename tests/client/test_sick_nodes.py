@@ -7,6 +7,8 @@ import pytest
 
 from keycluster import errors
 from keycluster.client import connection, nodes, region
+from keycluster.client.calls import reading
+from keycluster.cluster.wire.operations import Shape
 from tests.support.client.fake_region import echo, hold
 from tests.support.waiting import until
 
@@ -56,6 +58,8 @@ def test_writes_avoid_a_cut_off_node_until_it_serves_a_read(run, region_of, monk
     monkeypatch.setattr(nodes, "REST_SECONDS_MAX", 1e-6)
 
     def cut_off(request):
+        if request.operation == "NodeStatus":  # It needs no lease.
+            return Shape()
         return hold(request) if request.request_id else errors.KeyUnavailableException("no lease")
 
     async def body():
@@ -71,6 +75,7 @@ def test_writes_avoid_a_cut_off_node_until_it_serves_a_read(run, region_of, monk
             await succeed(lambda: client.create_key(timeout=0.2), tasks)
             for _ in range(5):
                 await client.describe_key(key_id="k")
+                await client._call(reading("NodeStatus", Shape), Shape(), None)
                 await client.create_key()
             first.handler = echo
             await client.describe_key(key_id="k")
