@@ -147,13 +147,17 @@ class _Cursor:
         return self.take(count)
 
 
+def reject_ciphertext_blob(content: bytes) -> None:
+    if content[:2] in _BLOB_STARTS:
+        raise EnvelopeError("this looks like a ciphertext from `encrypt`, not an envelope message: use `decrypt`")
+
+
 def decode_header(content: bytes) -> tuple[Header, int]:
     """Parses the header at the start of a message. Returns it and the length of its body in bytes.
 
     Raises `Incomplete` if more bytes are needed, and `EnvelopeError` as soon as the input is invalid.
     """
-    if content[:2] in _BLOB_STARTS:
-        raise EnvelopeError("this looks like a ciphertext from `encrypt`, not an envelope message: use `decrypt`")
+    reject_ciphertext_blob(content)
     cursor = _Cursor(content)
     suite = _read_suite(cursor)
     message_id = cursor.take(MESSAGE_ID_BYTES)

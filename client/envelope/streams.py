@@ -26,6 +26,7 @@ from keycluster.client.envelope.format import (
     EncryptedDataKey,
     Header,
     Suite,
+    reject_ciphertext_blob,
 )
 from keycluster.client.envelope.keys import DATA_KEY_BYTES, Signer
 from keycluster.client.envelope.regions import RegionList
@@ -181,6 +182,7 @@ async def decrypt_text(
 ) -> bytes:
     """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
     encoded = b"".join((text.encode("ascii", "replace") if isinstance(text, str) else to_bytes("text", text)).split())
+    reject_ciphertext_blob(encoded)
     try:
         message = base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):

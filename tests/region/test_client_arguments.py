@@ -112,8 +112,9 @@ def test_text_may_come_from_a_file(client):
 
 def test_a_ciphertext_of_encrypt_is_recognised(client):
     blob = client.encrypt(key_id=client.create_key().key_metadata.arn, plaintext=b"x").ciphertext_blob
-    with pytest.raises(errors.EnvelopeError, match="use `decrypt`"):
-        client.decrypt_text(base64.b64encode(blob))
+    for text in (base64.b64encode(blob), blob):
+        with pytest.raises(errors.EnvelopeError, match="use `decrypt`"):
+            client.decrypt_text(text)
 
 
 def test_a_subclass_of_str_stands_for_its_characters(client):
