@@ -1,6 +1,7 @@
 """Requests and approvals are read from pasted messages."""
 
 import textwrap
+from email.message import EmailMessage
 
 import pytest
 
@@ -17,6 +18,8 @@ MESSAGES = {
     "joined": lambda text: " ".join(f"Voilà: {text} ok".split()),
     "quoted": lambda text: textwrap.indent(textwrap.fill(text, 15), "> > ").replace("\n", "\r\n"),
     "repeated": lambda text: f"{text}\nYou wrote:\n{textwrap.indent(text, '> ')}",
+    "subject": lambda text: f"Subject: {text.splitlines()[0]}\n\n{text}",
+    "shortened quote": lambda text: f"{text}\n> {text[:60]}...",
     "non-breaking": lambda text: text.replace(" ", "\N{NO-BREAK SPACE}"),
 }
 
@@ -58,3 +61,13 @@ def test_every_truncation_is_refused(path, approval):
         path.write_text(text[:length])
         with pytest.raises(CommandFailed, match="not an approval" if length < text.index("\n") else "truncated"):
             read_signed_file(path, Approval)
+
+
+@pytest.mark.parametrize("encoding", ["quoted-printable", "base64", "8bit"])
+def test_a_saved_mail_is_read(path, encoding):
+    for content in (REQUEST, *APPROVALS):
+        mail = EmailMessage()
+        mail.set_content(MESSAGES["non-breaking"](text_of(content, path)), cte=encoding)
+        mail.add_alternative("<p>Hello</p>", subtype="html")
+        path.write_bytes(mail.as_bytes())
+        assert read_signed_file(path, type(content)) == content

@@ -1,5 +1,6 @@
 """The files through which a command asks officers for approval, and the wait for their signatures."""
 
+import email
 import re
 import sys
 from base64 import b64decode, b64encode
@@ -55,16 +56,28 @@ def read_signed_file(path: Path, kind: type[F]) -> F:
     """Finds a request or an approval in a file, which may be a whole pasted message. Raises CommandFailed."""
     noun = _NOUNS[kind]
     text = ascii_content(read_bytes(path, f"an {noun}", bytes_max=FILE_BYTES_MAX))
-    _, *bodies = _LAYOUT.sub("", text).split(_LAYOUT.sub("", _heading(kind)))
+    _, *bodies = _LAYOUT.sub("", text + _mail_text(text)).split(_LAYOUT.sub("", _heading(kind)))
     if not bodies:
         raise CommandFailed(f"{path} is not an {noun}")
-    try:
-        first, *others = (msgspec.msgpack.decode(_leading_value(body), type=kind) for body in bodies)
-    except (ValueError, RecursionError, msgspec.MsgspecError, msgpack.UnpackException):
-        raise CommandFailed(f"{path} is truncated or damaged") from None
+    intact = []
+    for body in bodies:  # A subject or a shortened quote may repeat the heading.
+        with suppress(ValueError, RecursionError, msgspec.MsgspecError, msgpack.UnpackException):
+            intact.append(msgspec.msgpack.decode(_leading_value(body), type=kind))
+    if not intact:
+        raise CommandFailed(f"{path} is truncated or damaged")
+    first, *others = intact
     if any(other != first for other in others):
         raise CommandFailed(f"{path} has more than one {noun}: save each in its own file")
     return first
+
+
+def _mail_text(text: str) -> str:
+    """Decodes the parts of a saved e-mail. Each follows a full stop, so that it can't continue another's Base64."""
+    try:
+        parts = [part.get_payload(decode=True) for part in email.message_from_bytes(text.encode()).walk()]
+    except (ValueError, RecursionError):
+        return ""
+    return "".join(f".{ascii_content(part)}" for part in parts if isinstance(part, bytes))
 
 
 def _heading(kind: type[F]) -> str:
