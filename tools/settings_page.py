@@ -44,10 +44,14 @@ RELEASED: Final[dict[str, dict[str, str]]] = {
         HSM: "seal.name seal.command seal.module seal.key seal.pin_file seal.endpoints seal.region seal.url "
         "seal.token seal.variables seal.timeout_seconds metrics.listen metrics.tls metrics.connections_max",
     },
+    "0.4.0": {NODE: "hold_version archive.objects archive.strict archive.keep_days", HSM: "limits.cut_off_seconds"},
+    "0.6.0": {
+        NODE: "",
+        HSM: "device.module device.token device.pin_file device.variables device.timeout_seconds "
+        "device.allow_extractable device.part_bytes device.retired_keys",
+    },
 }
 """The settings that each release added. None may be removed, because later releases must accept older files."""
-NEXT: Final = "next"
-"""The label for unreleased settings: those that `RELEASED` doesn't list."""
 
 _SMALLEST: Final = {
     NODE: """
@@ -166,7 +170,10 @@ def _type(kind: Any) -> str:
 
 
 def _since(kind: str, setting: str) -> str:
-    return next((release for release, brought in RELEASED.items() if setting in brought[kind].split()), NEXT)
+    for release, brought in RELEASED.items():
+        if setting in brought[kind].split():
+            return release
+    raise LookupError(f"add the {kind}'s setting {setting} to RELEASED, under the release that will ship it")
 
 
 def _docstrings(table: type[Struct]) -> dict[str, str]:

@@ -22,3 +22,5 @@ def test_page_names_every_setting_with_what_it_does() -> None:
     assert by_name["| `deliver_seconds`"][1:4] == ["integer", "`300`", "0.2.0"]
     assert by_name["| `lease_ms`"][1:4] == ["integer", "`1000`", "0.1.0"]
     assert by_name["| `region`"][1:4] == ["string", "required", "0.1.0"]
+    assert {row[3] for row in rows} == set(RELEASED)
+    assert (by_name["| `hold_version`"][3], by_name["| `retired_keys`"][3]) == ("0.4.0", "0.6.0")
