@@ -631,6 +631,10 @@ class Bucket:
         return Bucket(self.name, f"{self.prefix}/{name}".removeprefix("/"))
 
 
+CA_PATHS: Final = ("AWS_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR")
+_PROXIES: Final = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY")
+ROUTE: Final = (*CA_PATHS, *_PROXIES, *map(str.lower, _PROXIES), "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
+"""The variables on which a connection to a bucket depends, besides its address."""
 BUCKET_VARIABLES = {
     "AWS_ENDPOINT_URL_S3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
     "AWS_REGION": ("AWS_REGION", "AWS_DEFAULT_REGION"),

@@ -12,9 +12,8 @@ from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 from urllib.request import HTTPSHandler, Request
 
 from keycluster.cluster.dialling.proxy import is_exempt
-from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
+from keycluster.cluster.environment import ROUTE, Bucket, ObjectStoreUnfit
 from keycluster.node.object_stores.tls_proxy import TlsProxyHandler
-from keycluster.node.system.variables import of_buckets
 
 _PORTS: Final = {"http": 80, "https": 443}
 _TRUE: Final = ("1", "true", "on", "yes", "y")  # As in `obstore`.
@@ -51,7 +50,8 @@ class S3Route:
 
 def choose_route(bucket: Bucket, endpoint: str | None, region: str, variables: Mapping[str, str]) -> S3Route:
     """Without an endpoint, the bucket is AWS's. Raises `ObjectStoreUnfit`."""
-    variables = of_buckets(variables)  # Only those that `setup` stores and `--env-file` applies.
+    # Only those that `setup` stores and `--env-file` applies.
+    variables = {name: variables[name] for name in ROUTE if name in variables}
 
     def value_of(name: str) -> str:
         return (variables.get(name) or variables.get(name.lower(), "")).strip()

@@ -15,10 +15,9 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.environment import HelperFailed, HelperProcess, Renewable, present
+from keycluster.cluster.environment import ROUTE, HelperFailed, HelperProcess, Renewable, present
 from keycluster.node.system.helpers import piped_process
 from keycluster.node.system.operating_system import IS_LINUX
-from keycluster.node.system.variables import ROUTE
 
 LENGTH_BYTES: Final = 4
 MESSAGE_BYTES_MAX: Final = 4 << 20

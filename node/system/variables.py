@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.environment import BUCKET_VARIABLES, bucket_variables
+from keycluster.cluster.environment import BUCKET_VARIABLES, ROUTE, bucket_variables
 from keycluster.cluster.text import read_text
 from keycluster.node.concurrency.actors import next_look
 
@@ -19,10 +19,6 @@ FILE_VARIABLE: Final = "KEYCLUSTER_ENVIRONMENT_FILE"
 """Names the file of a service. An older release, which a rollback runs with the same unit, would reject an option."""
 CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 SESSION_TOKEN: Final = "AWS_SESSION_TOKEN"  # noqa: S105
-CA_PATHS: Final = ("AWS_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR")
-_PROXIES: Final = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY")
-ROUTE: Final = (*CA_PATHS, *_PROXIES, *map(str.lower, _PROXIES), "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
-"""The variables on which a connection to a bucket depends, besides its address."""
 _ADDRESS: Final = tuple(name for spellings in BUCKET_VARIABLES.values() for name in spellings)
 RELOADED: Final = frozenset({*CREDENTIALS, SESSION_TOKEN, *_ADDRESS, "AWS_CA_BUNDLE"})
 """The variables that take effect in a running node."""

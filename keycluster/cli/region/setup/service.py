@@ -14,7 +14,7 @@ from typing import Final
 from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, template, unit_word
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cluster.dialling import proxy
-from keycluster.cluster.environment import Disk
+from keycluster.cluster.environment import ROUTE, Disk
 from keycluster.node.config import NodeConfig
 from keycluster.node.daemon.service_variables import replace_environment
 from keycluster.node.daemon.users import Identity
@@ -22,7 +22,6 @@ from keycluster.node.seals.programs import HELPER_VARIABLES
 from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind
 from keycluster.node.startup.systemd import UNITS, is_booted, mount_unit
 from keycluster.node.system.installation import is_packaged
-from keycluster.node.system.variables import ROUTE
 
 USER: Final = "keycluster"
 UNIT: Final = "keycluster"
