@@ -134,8 +134,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 
 NOT_ON_THE_SITE = {
-    "backups": {"Losing a region"},  # It needs two regions: runbook/test_lost_region.py.
-    "failback": {"After a restore", "After a power cut"},  # Likewise: runbook/test_failback.py.
+    "failback": {"After a restore", "After a power cut"},  # They need two regions: runbook/test_failback.py.
     "install": {"Packages", "Without the package", "In a container"},  # Builds: cli/test_packaging.py, integrations/.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
     "sites": {  # runbook/test_standby.py.

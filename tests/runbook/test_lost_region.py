@@ -1,4 +1,4 @@
-"""docs/operate/backups.md, "Losing a region", followed to the letter with two regions of real processes."""
+"""docs/keys/multi-region.md, "Losing a region", followed to the letter with two regions of real processes."""
 
 import gzip
 import json
@@ -18,7 +18,7 @@ LOST, LEFT = "us-east-1", "eu-west-1"
 
 
 def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(tmp_path):
-    promote, drop = blocks("sh", (ROOT / "docs/operate/backups.md").read_text())["Losing a region"]
+    promote, drop = blocks("sh", (ROOT / "docs/keys/multi-region.md").read_text())["Losing a region"]
     dev = DevRegion(tmp_path / "dev", "--nodes", "3", "--regions", f"{LOST},{LEFT}")
 
     def run(region, script):
