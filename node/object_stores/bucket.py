@@ -42,6 +42,8 @@ OF_HTTP: Final = frozenset(
 
 PROBE_NAME: Final = "keycluster/create-only"
 PROBE: Final = b"Keycluster tries to create this object twice, to see whether this store overwrites objects.\n"
+CREATES_BETWEEN_PROBES: Final = 100
+"""A rate-limited probe is repeated after this many objects. Before each one, its retries would slow delivery down."""
 UNKNOWN_CONDITION: Final = frozenset({"NotImplemented", "InvalidArgument", "InvalidRequest", "UnsupportedArgument"})
 """Error codes with which a store may reject `If-None-Match`, besides status 501."""
 DENIED: Final = frozenset({"AccessDenied", "403 Forbidden"})
@@ -70,6 +72,7 @@ class S3Bucket:
         self._client = S3Client(bucket, variables, request_s_max=request_s_max)
         self._keeps_objects: bool | None = None
         """Whether the store honours conditional puts. None until it has been probed."""
+        self._creates_until_probe = 0
         self._refuses_probe = False
         """Whether the store has refused the probe but accepted another object, as a write-once bucket does."""
         self._mode = "create"
@@ -215,7 +218,9 @@ class S3Bucket:
         return True
 
     def _create(self, name: str, content: bytes, metadata: Mapping[str, str]) -> None:
-        if self._keeps_objects is None:
+        if self._creates_until_probe > 0:
+            self._creates_until_probe -= 1
+        elif self._keeps_objects is None:
             try:
                 keeps_objects = self._probe()
             except RequestRefused as refusal:
@@ -238,6 +243,7 @@ class S3Bucket:
             raise refusal from None
         self._put_or_compare(name, content, metadata)
         if refusal.is_transient:  # A rate limit doesn't tell whether the store overwrites objects.
+            self._creates_until_probe = CREATES_BETWEEN_PROBES
             return
         # Not earlier: if the credentials were at fault, the probe must be repeated once they are corrected.
         self._refuses_probe, self._keeps_objects = True, False

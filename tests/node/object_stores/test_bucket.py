@@ -329,10 +329,13 @@ async def test_panic_of_the_client_ends_no_node(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.slow
-async def test_rate_limited_probe_is_repeated() -> None:
+async def test_rate_limited_probe_is_repeated_later(monkeypatch) -> None:
+    monkeypatch.setattr("keycluster.node.object_stores.bucket.CREATES_BETWEEN_PROBES", 1)
     with misbehaving() as (address, state):
         state.overwrite, store = (429, b"<Error><Code>SlowDown</Code></Error>"), bucket_at(address)
         await store.create("first", b"content")
         state.overwrite = None
         await store.create("second", b"content")
+        assert store.warning is None
+        await store.create("third", b"content")
         assert "overwrites objects" in store.warning
