@@ -301,6 +301,7 @@ class ConditionReader:
                 keys.unknown.append(f"{key_name} = true")
         if self._on_key and key.name == "kms:ResourceAliases":
             raise IneffectiveCondition(f"{key.name} counts in identity policies only")
+
         count = ORDINARY_LIST_VALUES if key.is_multi_valued else 1
         if written == "Null":
             wanted = frozenset(map(fold, set(values)))
@@ -316,10 +317,14 @@ class ConditionReader:
         ):
             key = _VALID_TO
         self._check(key, operator, quantifier, values=len(values))
+
+        # Conditions look up a tag regardless of its key's case. So a test that forbids a tag key must ignore case too,
+        # or a caller could set the tag with another spelling.
         forbids = keys.is_allow == operator.is_negated
         ignore_case = forbids and key.name in _TAG_KEYS and "String" in written and not self._reading.is_legacy
         operator = _ignoring_case(operator) if ignore_case else operator
         operands = self._operands(operator, list(dict.fromkeys(values)), keys)
+
         per_value = VALUE_STEPS + (operator.parse_steps if key.type is ValueType.STRING else 0)
         characters = count * ORDINARY_LIST_CHARACTERS if key.is_multi_valued else ORDINARY_CHARACTERS
         steps = count * per_value + operands.ordinary_steps(count, characters, self._reading)

@@ -83,6 +83,7 @@ async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end
                 ends[name] = ArchiveEnd(str(timeline), max(indexes))
     if not ends:
         raise ArchiveNotChecked(f"{store} has no current timeline of this region")
+
     if own in ends and ends[own].index > log_end:
         return ends[own]
     if record is not None and "" < record.contested_timeline < own:  # As after a rollback that the archive revealed.
@@ -100,6 +101,9 @@ async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end
     furthest = max(ends.values(), key=lambda end: end.index)
     if furthest.index > log_end:
         return furthest
+
+    # The archive goes no further than the log. That shows that no archived write is lost only if the archive has the
+    # same history, and is up to date.
     if unknown := ends.keys() - {own}:  # Another history may have other writes at the same indexes.
         raise ArchiveNotChecked(f"this node doesn't know the timeline {ends[max(unknown)].timeline}")
     if furthest.index < recorded:

@@ -62,11 +62,13 @@ async def verify_timeline(
         report.problems.append("it has no usable snapshot")
         return report
     report.newest = heads[-1][1]
+
     times, named = await _read_segments(timeline, segments, report, progress)
     intact = [segment for segment in segments if segment in times]
     newest = next(listed for listed in complete if listed.snapshot == heads[-1][0])
     later = (names.segment_name(one) for one in intact if one.last > newest.snapshot.index)
     report.encryption_keys = await timeline.encryption_keys([*map(names.part_name, newest.parts), *later])
+
     for snapshot, head in heads:
         # A gap isn't damage if archiving restarted from this snapshot, as it does after a long outage, or when the
         # backups' encryption key is replaced.
@@ -74,10 +76,13 @@ async def verify_timeline(
             report.problems.append(f"the entries after index {report.ranges[-1].last} can't be restored")
         if not report.ranges or head.index > report.ranges[-1].last:
             report.ranges.append(_range_from(head, intact, times, report))
+
     oldest = complete[0].snapshot.index  # Anything older is being pruned.
     # An incomplete snapshot is damage only if a segment refers to it. Others are left over from interrupted uploads.
     lost = [one for one in named - {listed.snapshot for listed in complete} if one.index >= oldest]
     report.problems += [f"{name}: it is incomplete or missing" for name in sorted(map(names.snapshot_directory, lost))]
+
+    # Each segment names its predecessor, which reveals a missing one even if a later snapshot covers the gap.
     known = {one.id for one in segments} | {one.id for one in named} | {one.snapshot.id for one in snapshots}
     orphans = {one.first for one in segments if one.after not in known and one.first > oldest + 1}
     report.problems += [f"the segment that ends at index {first - 1} is missing" for first in sorted(orphans)]

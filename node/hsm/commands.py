@@ -212,9 +212,12 @@ class CommandHandler:
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
         """Raises `HsmRefusal` unless the client may send this kind of request now."""
         trouble = self._members.trouble()
-        # Members join, and rotations erase some.
+        # Decided for each request, because members join, and rotations erase some, while a connection is open.
         if client.role in (None, HsmRole.MEMBER) and not client.is_application:
             client.role = HsmRole.MEMBER if self._members.knows(client.public_key) else None
+
+        # TLS accepts every CA that the cluster has had, and a retired one's key may be stolen. ReadRotation is exempt,
+        # because the officer finds out with it which CA this member has.
         # A member is identified by its key alone. An application is refused below while this member may lag.
         if client.role is not HsmRole.MEMBER and kind is not ReadRotation and not (trouble and client.is_application):
             self._members.check_issuer(client.certificate, now_s=self._clock.wall() // SECOND)
@@ -226,14 +229,17 @@ class CommandHandler:
         elif client.role is HsmRole.USER:
             self._users.check(client)
             self._device_keys.check_region(supports_device_keys=client.supports_device_keys)
+
         if kind.roles and client.role not in kind.roles:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
+        # A removed member may still read of its removal, and confirm that its keys have copies before it erases them.
         if (
             client.role is HsmRole.MEMBER
             and kind not in (ReadFacts, ConfirmCopies)
             and not self._members.is_living(client.public_key)
         ):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the member was removed")
+
         if trouble:
             served: Sequence[type[HsmRequest]] = (
                 OFFICER_BEFORE_READY if client.role is HsmRole.OFFICER else BEFORE_READY

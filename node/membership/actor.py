@@ -165,6 +165,7 @@ class MembershipActor:
         rows = tenure.rows
         if not rows.keys() >= set(membership.members):
             return  # The entries that admitted them are committed, but not applied yet.
+
         before = tenure.commits.index_before(now)
         if before is None:
             return  # The history is too short to tell which members have caught up.
@@ -177,11 +178,15 @@ class MembershipActor:
         awaited = frozenset(node for node in coming if self._is_awaited(rows[node], tenure.newcomers[node], now))
         needed = set(membership.outgoing) | set(membership.voters) - leaving | awaited
         tenure.late.look(leaving & set(membership.members), unready=needed - ready, now=now)
+
+        # Raft allows one membership change at a time.
         is_changing = membership != core.committed_membership or membership.is_joint
         if is_changing or self._replica.membership_change_waits or tenure.late.is_news:
             return
         if self._replica.settled_index < tenure.changed_at:
             return  # The command that changed the rows may still become void.
+
+        # A leader that is about to lose its vote first tries to hand over, and leaves the change to its successor.
         going = losing_votes(rows, ready)
         if self._node not in going or not self._hand_over(ready - going, tenure, now):
             target = next_membership(membership, rows, leader=self._node, ready=ready, awaited=awaited)

@@ -200,11 +200,13 @@ class KeyReplicator:
         requests = messages.batch(
             messages.request_for(view, region, link.peer, *key, knows_lineage=knows_lineage) for key in keys
         ).keys
+        # Read before the call, so that an update that is queued during it isn't taken as delivered.
         queued = {one.key_id: load_update(view, region, one.key_id) for one in requests}
         responses = await self._call(channel, Exchange(requests), Exchange)
         named = [(one.account, one.key_id) for one in responses.keys]
         if not named or named != keys[: len(requests)][: len(named)]:
             raise ValidationException(f"Region {region} has responded about other keys than those requested.")
+
         # A refused offer is final, unless it met a bug. Any other refused request stays in the queue.
         offered = {one.key_id for one in requests if one.report is not None and one.report.offer is not None}
         offered -= {one.key_id for one in responses.keys if one.refusal and one.refusal.code == VOID.error_code}

@@ -97,11 +97,14 @@ def change_seal(
                 Unsealer(wanted, owner_of(config, disk), passphrase=lambda _: ask_new()).open()
                 return was_interrupted
         raise
+
+    # Opening the node has settled any interrupted change, which may have been this one.
     is_renewed = not renewed or (wanted.is_simple and unsealer.has_finished_change)
     if new_text is None and is_renewed and _is_in_sync(config, disk):
         return unsealer.has_finished_change
-    if isinstance(config, InRegion):
+    if isinstance(config, InRegion):  # Refuses another node's data directory.
         open_secrets(old, region=config.region, node=config.node, data=config.data, disk=disk)
+
     sealed = read_sealed(config.data, disk)
     kept = _kept_slots(config, wanted, renewed, disk)
 
@@ -112,6 +115,7 @@ def change_seal(
             raise SealError(_SAME_PASSPHRASE)
         return ask_new()
 
+    # A reboot loses a configuration on tmpfs. The old one may then return, so its seals must keep their slots.
     volatile = config_file if new_text is not None and is_volatile(config_file, data=config.data) else None
     new = _new_seal(config, wanted, passphrase, kept=kept, volatile=volatile, disk=disk, entropy=entropy)
     if isinstance(new, tuple):
@@ -145,18 +149,24 @@ def change_running(
         pass
     old_text = config_file.read_bytes()
     text = old_text if wanted == config.seal else _text_with(wanted, config, config_file, disk)
+
+    # If its only key file is lost, the node can't restart, but still has its secrets in memory. Enrolling the same path
+    # again saves it, so that counts as a change although the configuration stays the same.
     is_same_key_file = wanted == config.seal and wanted.is_simple and wanted.kind is SealKind.KEY_FILE
     is_key_lost = is_same_key_file and not _opens(config, wanted, bytes, disk)
     if is_key_lost and is_sync:  # A new key file could be hidden by the device that is mounted over it later.
         raise SealError(f"{wanted.path} doesn't open the node: mount its device, or enrol that path with --key-file")
     if wanted == config.seal and not renewed and not is_key_lost and _is_in_sync(config, disk):
         return False
+
     kept = {} if is_key_lost else _kept_slots(config, wanted, renewed, disk)
     ask_new = cache(ask_new)
     old, new = _passphrase_in(config.seal), _passphrase_in(wanted)
+    # The node doesn't need the old passphrase, but the input must mean the same as for a stopped node. Otherwise a
+    # script that supplies the old passphrase and then the new one would enrol the old one, even if it is mistyped.
     if old and new and new.name not in kept and old.name in _paired(config, disk):
-        in_order = sorted(config.seal.each, key=lambda seal: seal == old)
-        if not is_passphrase_lost and not any(_opens(config, seal, ask_old, disk) for seal in in_order):
+        passphrase_last = sorted(config.seal.each, key=lambda seal: seal == old)
+        if not is_passphrase_lost and not any(_opens(config, seal, ask_old, disk) for seal in passphrase_last):
             with suppress(SealError):
                 if wanted == config.seal and _opens(config, old, ask_new, disk):
                     return False  # An earlier call has finished this change.
@@ -167,15 +177,22 @@ def change_running(
     def passphrase(seal: SealConfig) -> bytes:
         return ask_old() if seal.name in kept else ask_new()
 
+    # Step 1: verify the seals. If a reboot may lose them or the configuration, the old slots stay too.
     volatile = volatile_file(wanted, config_file, config.data)
     seal = _new_seal(config, wanted, passphrase, kept=kept, volatile=volatile, disk=disk, entropy=entropy)
+
+    # Step 2: the node writes `node.resealed`.
     path = config_file.resolve()
     request = control.Prepare(seal, text, bytes(path), b"", invoked_by)
     with control.prepared(request, config.data, disk, config.seal, wanted) as node:
+        # `text` was derived from `old_text`, so writing it would discard an edit made since.
         if path.read_bytes() != old_text:
             raise SealError(f"{config_file} was edited meanwhile: run the command again")
+        # Once the node has discarded `node.resealed`, the new configuration would name seals that open nothing.
         if _is_abandoned(seal, config, disk):
             raise SealError("the seals are unchanged, because the node stopped waiting: run the command again")
+
+        # Steps 3 and 4: write the configuration, and have the node rename the file.
         try:
             if text != old_text:
                 disk.replace(path, text)
@@ -183,6 +200,7 @@ def change_running(
         except OSError as error:
             raise SealError(f"{config_file} can't be written: {error.strerror}; edit it, and use --sync") from None
         finally:
+            # The node may have given up between the check above and the write. It then needs the old seals to restart.
             if old_text != text == path.read_bytes() and _is_abandoned(seal, config, disk):
                 disk.replace(path, old_text)
     return True

@@ -398,9 +398,13 @@ class PrincipalAnalysis:
     def _bounded(self, action: str, rules: int) -> AccessDecision:
         surely, possibly, constraint, has_more_grants, _ = self._grants.get(action, NO_GRANTS)
         run = partial(self._run, self._question(action), rules)
+
+        # The best case: if even that is denied, every request is.
         best, consulted = run(possibly, _NO_ALLOWS, denies_match=False)
         if not best.allowed:
             return _TOO_COMPLEX if best.reason is Reason.OVER_BUDGET else self._decided(DENIED, best)
+
+        # The worst case differs only if an open condition or a constrained grant was involved.
         worst = run(surely, None, denies_match=True)[0] if consulted or surely != possibly else best
         further = [_TOKEN if self._subject.principal.is_web_identity else _FOREIGN] if self._is_foreign else []
         if action.endswith("Alias") and not self._subject.principal.is_root:
@@ -408,6 +412,8 @@ class PrincipalAnalysis:
         if worst.allowed:
             decision = self._decided(CONDITIONAL if further else ALLOWED, worst)
             return replace(decision, conditions=tuple(further))
+
+        # Access depends on the request. Report the open Denies and, if access needs them, the open Allows and grants.
         found = {id(one): one for one in consulted if not one.rule.verdict.allowed}
         conditions, has_more = [], False
         if not run(surely, None, denies_match=False)[0].allowed:
@@ -418,6 +424,7 @@ class PrincipalAnalysis:
                 found |= {id(one): one for one in self._consulted.values() if self._is_boundary(one.policy)}
         listed = sorted(found.values(), key=lambda one: not one.rule.verdict.allowed)[:CONDITIONS_MAX]
         conditions += [self._condition(one, action) for one in listed]
+
         is_limited = False
         if self._candidate.type == "anyone":
             for_stranger = run(possibly, _NO_ALLOWS, denies_match=False, is_stranger=True)[0]

@@ -129,18 +129,24 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
     imply permission to enable."""
     key, now = transition.key(body.key), transition.now
     _check_members(key, body, now)
+    # A correction of the region's time has ended the import tokens, but the key's row may still have them.
     if awaits_sweep(transition.state, key.key_id):
         raise InvalidImportTokenException(INVALID_TOKEN)
     material = _material(key, body, now)
+
+    # The id comes from the fingerprint, so the key recognises its material even after that was deleted.
     backing_id = material.fingerprint[:BACKING_KEY_ID_BYTES]
     known = next((one for one in key.materials if one.id == backing_id), None)
     default_type = EXISTING_KEY_MATERIAL if key.backing_keys or is_replica(key) else NEW_KEY_MATERIAL
     if (body.import_type or default_type) == NEW_KEY_MATERIAL:
         _check_new(transition, key, material)
     elif known is None or (known.is_foreign and key.spec != SYMMETRIC_DEFAULT):
+        # Only a symmetric encryption key can have a second material: other keys' ciphertexts and MACs don't name
+        # theirs. So those keys refuse foreign material too.
         raise _unknown_material(key)
     if body.key_material_id is not None and (known is None or body.key_material_id != material_id_of(key, known)):
         raise IncorrectKeyMaterialException("The key material is not the one that KeyMaterialId names.")
+
     new = transition.accept(NewBackingKey(backing_id, material.token), RotationType.INITIAL, key.spec)
     if known is not None and transition.version >= features.SEVERAL_IMPORTED_MATERIALS.since:
         # The archive needn't get a renewed material again.
@@ -150,12 +156,16 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
     if description is None and known is not None:
         description = known.description
     new = replace(new, description=description, valid_to=body.expires, is_foreign=False)
+
+    # Further material is pending until the key is rotated to it.
     filled = hold(key, new) if known is None and key.backing_keys else put_material(key, new)
+    # The primary has already rotated to this material, and this region couldn't follow without it.
     if known is not None and known.is_foreign and shared_of(key).config.current == backing_id:
         filled = make_current(filled, backing_id)
-    if filled.backing_keys[0].id == backing_id:
+    if filled.backing_keys[0].id == backing_id:  # These fields describe the key's first material.
         imported = replace(imported_of(filled), fingerprint=material.fingerprint)
         filled = replace(filled, public_key=material.public_key, imported=imported)
+    # The key was PendingImport to its callers, and the import that completes it leaves it Enabled.
     if key.state is KeyState.DISABLED and key.lacks_material(now) and not filled.lacks_material(now):
         filled = replace(filled, state=KeyState.ENABLED)
     transition.put_key(filled, replacing=key)

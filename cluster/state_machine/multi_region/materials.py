@@ -59,14 +59,16 @@ def _follow_config(transition: Transition, key: KeyRecord, materials: list[Backi
     if not materials:
         return key
     if has_roster and key.spec != SYMMETRIC_DEFAULT and key.backing_keys:
-        return with_materials(
-            key, materials
-        )  # Its ciphertexts and MACs don't name their material, so it never rotates.
+        # Its ciphertexts and MACs don't name their material, so it never rotates.
+        return with_materials(key, materials)
+
+    # Foreign material can't become current: it hasn't been imported here, so a working key would stop encrypting.
     bound = [one.id for one in materials if one.is_required]
     current = config.current if config.current in bound else key.current.id if key.backing_keys else bound[0]
+
     kept = []
     for one in materials:
-        if one.is_bound:
+        if one.is_bound:  # Never dropped, because ciphertext may exist under it.
             is_held = one.id == config.pending and one.id != current and one.rotation is not RotationType.INITIAL
             kept.append(replace(one, held=is_held and not one.is_foreign))
         elif one.id in (config.pending, config.current):
@@ -75,6 +77,8 @@ def _follow_config(transition: Transition, key: KeyRecord, materials: list[Backi
             kept.append(one)  # An earlier primary may have encrypted with it.
         elif one.token:  # The primary has deleted this pending material.
             change_rotation(transition.state, erased_at=transition.index)
+
+    # Imported material is never sent. Store its id, because a replica accepts an import only of material that it knows.
     if key.imported is not None and config.pending and all(one.id != config.pending for one in kept):
         kept.append(BackingKey(config.pending, b"", transition.now, RotationType.INITIAL, transition.index, held=True))
     return with_materials(key, kept, current=current)

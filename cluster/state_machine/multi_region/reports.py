@@ -85,8 +85,8 @@ def check_report(report: KeyReport, *, most: int) -> None:
     region could crash the local nodes when they store the report.
     """
     config = report.config
-    members, handover = config.members, config.handover
-    calls = [call for call in (handover, None if report.offer is None else report.offer.call) if call is not None]
+    offer_call = None if report.offer is None else report.offer.call
+    calls = [call for call in (config.handover, offer_call) if call is not None]
     numbers = (
         config.promotions,
         config.handovers,
@@ -99,21 +99,16 @@ def check_report(report: KeyReport, *, most: int) -> None:
     texts = [call.principal for call in calls] + (
         [] if refusal is None else [refusal.region, refusal.code, refusal.message]
     )
+    material_ids = config.current, config.pending, config.discarded, report.ready
+
     is_valid = (
         len(report.lineage) == LINEAGE_BYTES
-        and len(members) <= MEMBERS_MAX
-        and list(members) == sorted(set(members))
-        and all(STORED_REGION_NAME.fullmatch(member) for member in members)
-        and config.primary in members
-        and len(config.lost) < len(members)
-        and all(region in members for region in config.lost)
-        and (handover is None or (handover.region in members and handover.region != config.primary))
+        and _has_valid_members(config)
+        # The higher counter wins a conflict, so no later update could override one without a limit (`counter_max`).
         and all(0 <= number <= most for number in numbers)
-        and all(
-            len(one) in (0, BACKING_KEY_ID_BYTES)
-            for one in (config.current, config.pending, config.discarded, report.ready)
-        )
+        and all(len(one) in (0, BACKING_KEY_ID_BYTES) for one in material_ids)
         and (config.rotation_next is None) == (config.rotation_period_days is None)
+        # Every node stores these, so the other region must not choose their size.
         and all(len(call.request_id) <= REQUEST_ID_BYTES for call in calls)
         and all(len(text) <= TEXT_CHARACTERS_MAX for text in texts)
         and len(config.provenance) <= _PROVENANCES_MAX
@@ -124,6 +119,19 @@ def check_report(report: KeyReport, *, most: int) -> None:
         raise ValidationException("The report of a multi-Region key is malformed")
     if config.rotation_period_days is not None:
         check_rotation_period(config.rotation_period_days)
+
+
+def _has_valid_members(config: KeyConfig) -> bool:
+    members, handover = config.members, config.handover
+    return (
+        len(members) <= MEMBERS_MAX
+        and list(members) == sorted(set(members))
+        and all(STORED_REGION_NAME.fullmatch(member) for member in members)
+        and config.primary in members
+        and len(config.lost) < len(members)  # A forced promotion never counts the new primary as lost.
+        and all(region in members for region in config.lost)
+        and (handover is None or (handover.region in members and handover.region != config.primary))
+    )
 
 
 def _is_valid_provenance(provenance: Provenance, most: int) -> bool:

@@ -242,12 +242,16 @@ class _History:
         """
         record, subject = write.record, self._subject(write)
         operation, asked, account = record.event.operation, record.parameters, record.event.recipient_account_id
+
+        # A new access key, or a trust policy. `add` forgets a grant when a later write has the same identifier, so an
+        # access key's creation and deletion must share one, as must a role's creation and its later trust policies.
         if operation in _NEW_ACCESS_KEYS:
             owner = subject or self._party("root", _text(asked, "account") or _text(record.response, "account"))
             return ("access key", _new_access_key(write) or record.event.event_id), [_Grant(write, owner, _Way.LOGIN)]
         if operation in ("iam:CreateRole", "iam:UpdateAssumeRolePolicy") and subject is not None:
             trusted = _allowed(asked.get("policyDocument") or asked.get("assumeRolePolicyDocument")) or ()
             return ("trust", subject), [_Grant(write, self._principal(one), _Way.TRUST, subject) for one in trusted]
+
         if not write.steps:
             return (), []
         step = write.steps[0]
@@ -259,6 +263,8 @@ class _History:
             named = [grantee] if grantee else _allowed(asked.get("policy")) or ()
             key = self._party("key", "", step.target)
             return step.slot, [_Grant(write, self._principal(one), _Way.KEY, key) for one in named]
+
+        # Every other write gives access to at most one party.
         party, way = subject, _Way.PERMISSION
         if kind is Revocation.NARROW_MANAGED_POLICY:  # A new policy reaches nobody until it is attached.
             party = self._party("policy", account, step.target)
@@ -266,13 +272,15 @@ class _History:
         elif kind in _INLINE:
             gives = _allowed(step.value) is not None
         elif kind in (Revocation.COPY_POLICY_DENIALS, Revocation.COPY_GROUP_DENIALS, Revocation.SET_BOUNDARY):
+            # Attaching a policy or joining a group may allow more, but only its Deny statements are repeated. A
+            # boundary counts as a grant only when it is removed.
             gives = step.is_undo or kind is not Revocation.SET_BOUNDARY
         elif kind is Revocation.DISABLE_KEY:
             party, way, gives = self._party("key", "", step.target), _Way.LOGIN, step.is_undo
         else:
             party, way = self._users_of(kind, step.target, account), _Way.LOGIN
             gives = step.is_undo or step.value is not None
-            if kind is Revocation.SET_ALIAS:
+            if kind is Revocation.SET_ALIAS:  # The replay can't point it at a key that the backup lacks.
                 gives = self._party("key", "", step.value or "").is_new
         is_grant = gives and operation != "ReplayRevocation"
         return step.slot, [_Grant(write, party, way)] if party is not None and is_grant else []

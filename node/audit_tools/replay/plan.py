@@ -187,7 +187,9 @@ def plan_replay(
     from a lockout, by letting the account's root replace their key policy.
     """
     writes = _writes_of(record for record in records if not _is_part_of_restore(record, restore_time))
-    slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
+
+    # Leave out only the writes that the backup certainly has. Replaying one of those would change nothing, whereas
+    # skipping one that it lacks would give access back.
     recent = []
     for write in writes:
         write.is_ignored = write.record.event.event_id in ignored
@@ -196,6 +198,8 @@ def plan_replay(
         write.is_in_backup = (write.last.era, write.last.time) < (0, begin)
         if not (is_exact and (write.last.era, write.last.time) < (0, backup_time - SAME_TIME)):
             recent.append(write)
+
+    # Follow recreated keys, key material and renames, and then group the steps by the setting that they change.
     history = [
         Entry(
             one.record,
@@ -207,6 +211,7 @@ def plan_replay(
         for one in recent
     ]
     history = list(follow_recreations(history))
+    slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
     for write, entry, steps in zip(recent, history, follow_renames(follow_materials(history)), strict=True):
         if is_recreation(entry):
             write.rule = RECREATION
@@ -218,10 +223,14 @@ def plan_replay(
             write.steps = steps
             for step in () if write.is_ignored else steps:
                 slots.setdefault(step.slot, []).append((write, step))
+
     for entries in slots.values():
         if not _mark_unordered(entries):
             _plan_slot(entries, accepts_unsigned=accepts_unsigned)
     _link_tasks(recent)
+
+    # Revocations are repeated without the grants that accompanied them, which can leave a key that nobody may
+    # administer. So each affected key is checked in the last phase.
     checks = {step: write for write in recent for step in _key_policies_to_check(write, restore_time)}
     for step, write in checks.items():
         last = step._replace(name=ROOT_MANAGES if step.target in root_manages else CHECK_ADMINISTRATOR)
@@ -273,6 +282,7 @@ def _link_tasks(writes: Sequence[Write]) -> None:
     directly on the user. The tasks of `writes` are updated in place.
     """
     tasks = [task for write in writes for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]
+    # An unsigned record could be forged, so it must not supply the document for another task.
     trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]
     documents = {step.target: step.value for step in trusted if step.kind is Revocation.NARROW_MANAGED_POLICY}
     of_groups: dict[tuple[str, str], list[Task]] = {}
@@ -285,6 +295,7 @@ def _link_tasks(writes: Sequence[Write]) -> None:
         is_attached = step.kind is Revocation.COPY_POLICY_DENIALS and step.target.startswith("group/")
         if is_attached or (step.kind is Revocation.NARROW_GROUP_POLICY and step.value is not None):
             of_groups.setdefault((step.account, step.target.removeprefix("group/")), []).append(task)
+
     created = (write.record.response.get("group") for write in writes)
     new_groups = {f"{BY_ID}{group.get('groupId')}" for group in created if isinstance(group, dict)}
     for write in writes:
@@ -349,19 +360,28 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
     def is_trusted(write: Write) -> bool:
         return write.is_signed or accepts_unsigned
 
+    # Creating a user or role with a deleted one's name doesn't supersede the deletion. Otherwise:
+    #   1. After the backup, the user alice is deleted, and another alice is created.
+    #   2. The restore brings back the first alice, with her access keys.
+    #   3. The replay skips the deletion, and those keys work again.
     namesakes = [(write, step) for write, step in entries if step.kind in DELETIONS and step.is_undo and step.value]
     others = [write for write, step in entries if not (step.kind in DELETIONS and step.is_undo and step.value)]
     # Only each writer's last record is needed to decide whether a step is superseded.
     newest = {write.first.writer: write.first for write in others}.values()
     newest_trusted = {write.first.writer: write.first for write in others if is_trusted(write)}.values()
+
     replayed: list[Task] = []
     for write, step in entries:
-        if step.is_undo:
+        if step.is_undo:  # It can supersede a revocation, but a replay never gives access.
             continue
         task = Task(step, write.record.event.event_id, Status.TO_REPLAY if is_trusted(write) else Status.UNSIGNED)
         write.tasks.append(task)
+
+        # Only a trusted write supersedes a trusted one. Otherwise a forged EnableKey in the trail would keep a signed
+        # DisableKey from being repeated.
         is_superseded = any(moment.is_after(write.last) for moment in newest)
-        if any(moment.is_after(write.last) for moment in newest_trusted) or (is_superseded and not is_trusted(write)):
+        is_superseded_by_trusted = any(moment.is_after(write.last) for moment in newest_trusted)
+        if is_superseded_by_trusted or (is_superseded and not is_trusted(write)):
             task.status = Status.SUPERSEDED
             continue
         if not is_trusted(write):
@@ -369,10 +389,15 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
             continue
         if is_superseded:
             task.note = "an unsigned record supersedes it"
+
+        # The deletion carries the later namesake's unique id, so that it spares that user or role.
         for later, creation in namesakes:
             if is_trusted(later) and later.first.is_after(write.last):
                 task.step = step._replace(value=creation.value)
         replayed.append(task)
+
+    # Several tasks remain if the trail doesn't prove their order. Most kinds only narrow access, so all are repeated.
+    # Those that overwrite one value need a winner.
     if len(replayed) > 1 and replayed[0].step.slot[0] in _EXCLUSIVE:
         _keep_one(replayed)
 

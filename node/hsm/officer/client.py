@@ -402,11 +402,13 @@ class Officer:
             # The node is already removed, but may not know it. If a distrusted node demands approvals, it gets them
             # only under the cluster's current M-of-N setting.
             return await self._repeat_removal(_member_in(record), record, silent, distrusts=distrusts)
+
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
         survivors = [member for member in self.members if member.node != node and member.node not in silent]
         if not survivors:
             raise _no_member_responds({other: reason for other, reason in silent.items() if other != node})
+        # A member with another CA counts as silent, but is running. Its keys can be compared once the CAs agree.
         if not force and RETIRED_OFFICER in silent.get(node, ""):
             raise OfficerFailed(
                 f"{node} is running with a newer CA: nothing was removed. Run `keycluster hsm rotate` again, or give "
@@ -417,6 +419,7 @@ class Officer:
                 f"{node} is running, but hasn't learnt of the last rotation: nothing was removed. Run `keycluster hsm "
                 "rotate --resume`, or give --force to lose whatever only it has"
             )
+
         is_compared = not force and (node not in silent or await self._comes_back(removed, survivors, patience_s))
         if is_compared:
             await self._until_copied(removed, survivors, patience_s, progress)

@@ -16,6 +16,7 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, SuspensionFact
+from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.cluster.wire.hsm_rotation import (
     CERTIFICATES_MAX,
     REGIONS_MAX,
@@ -113,7 +114,32 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
         raise OfficerFailed(f"{unknown[0]} is not a member")
     if outdated := [node for node, status in statuses.items() if status.link_version < FactKind.ROTATION.link_version]:
         raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.4.0 or later, or be removed")
+
     remove = {*remove, *officer.unconfirmed}  # The members that respond may all have missed a removal.
+    present, absent = _choose_participants(officer, statuses, remove)
+
+    # The old CA's key may be stolen, so its certificates keep working only for the regions and clients listed here.
+    # Every participant must respond, or a region that is logged in only there would lose its access.
+    states = await officer.ask_each(read_rotation, present)
+    if states.missing:
+        raise OfficerFailed("; ".join(f"{node}: {reason}" for node, reason in states.missing.items()))
+    regions = {region.public_key: region for state in states.received.values() for region in state.regions}
+    if len(regions) > REGIONS_MAX:
+        raise OfficerFailed(f"more than {REGIONS_MAX} regions are logged in")
+    removed = tuple(member for member in officer.members if member.node in remove)
+    certificates = await valid_certificates(officer, now_s=now_s)
+
+    # The officer must know before confirming if a member to remove has keys set aside, which no other member has.
+    set_aside = await read_set_aside(officer, removed)
+    return RotationPlan(
+        generation, tuple(present), tuple(absent), removed, tuple(regions.values()), certificates, set_aside
+    )
+
+
+def _choose_participants(
+    officer: Officer, statuses: Mapping[NodeId, HsmStatus], remove: Collection[str]
+) -> tuple[list[HsmMember], list[HsmMember]]:
+    """Returns the remaining members that will take part in the rotation, coordinator first, and those that won't."""
     kept = [member for member in officer.members if member.node not in remove]
     healthy = {node for node, status in statuses.items() if status.trouble in ("", SET_ASIDE_TEXT)}
     serving = [member for member in kept if member.node in healthy]
@@ -124,27 +150,27 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
         )
     if not serving:
         raise OfficerFailed("no member that would remain is serving: see `keycluster hsm status`")
+
+    # A member that got an interrupted attempt must coordinate this one. Otherwise it could still accept the old
+    # attempt, and the members would end up with different CAs. Among equals, take the best connected.
     asked = {each.member for each in officer.tenant.proposed.attempts} if officer.tenant.proposed else set()
     serving.sort(key=lambda member: (member.node not in asked, len(unreached_by(statuses[member.node]))))
-    present = [member for member in serving if member.node not in unreached_by(statuses[serving[0].node])]
+    coordinator = serving[0].node
+
+    # The coordinator runs a two-phase commit with all participants, so it must reach each of them.
+    cut_off = unreached_by(statuses[coordinator])
+    present = [member for member in serving if member.node not in cut_off]
     absent = [member for member in kept if member not in present]
+    # Absent members will withdraw the updates that only they have (rule H3). If they spanned two AZs, those could
+    # include acknowledged ones.
     if obstacle := absence_obstacle({member.node: member.az for member in absent}):
-        if (first := present[0].node) in asked and len(present) == 1 < len(serving):
-            obstacle = f"{first} got the interrupted rotation, but is cut off from its peers: reconnect or remove it"
+        if coordinator in asked and len(present) == 1 < len(serving):
+            obstacle = (
+                f"{coordinator} got the interrupted rotation, but is cut off from its peers: reconnect or remove it"
+            )
         raise OfficerFailed(obstacle)
-    _check_single_outcome(officer, asked - {present[0].node}, absent)
-    states = await officer.ask_each(read_rotation, present)
-    if states.missing:
-        raise OfficerFailed("; ".join(f"{node}: {reason}" for node, reason in states.missing.items()))
-    regions = {region.public_key: region for state in states.received.values() for region in state.regions}
-    if len(regions) > REGIONS_MAX:
-        raise OfficerFailed(f"more than {REGIONS_MAX} regions are logged in")
-    removed = tuple(member for member in officer.members if member.node in remove)
-    certificates = await valid_certificates(officer, now_s=now_s)
-    set_aside = await read_set_aside(officer, removed)
-    return RotationPlan(
-        generation, tuple(present), tuple(absent), removed, tuple(regions.values()), certificates, set_aside
-    )
+    _check_single_outcome(officer, asked - {coordinator}, absent)
+    return present, absent
 
 
 def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence[HsmMember]) -> None:
@@ -371,30 +397,40 @@ async def continue_rotation(
     Each member gets a certificate from the new CA, and the cluster's new masking (key-wrapping) keys.
     """
     await officer.learn_members()
+    # The rotation installed a list of members that was signed before it began, and so has undone any later removal.
+    # Repeat those first, or the removed members would get the new masking keys.
     for node in [member.node for member in officer.members if member.node in officer.unconfirmed]:
         progress(f"removing {node} again: the rotation's list of members is older than its removal")
         await officer.remove(node, force=True, suspends_if_silent=True)
+
+    # This takes several rounds: one member generates the masking keys, and they come into use only once all
+    # participants have them.
     tenant, reasons = officer.tenant, dict[NodeId, str]()
-    fewest, until = len(officer.members) + 1, 0.0
+    fewest_behind, until = len(officer.members) + 1, 0.0
     while True:
         states = await officer.ask_each(read_rotation)
         behind = [node for node, state in states.received.items() if not _has_rotated(state, tenant)]
-        if len(behind) < fewest:
-            fewest, until = len(behind), trio.current_time() + patience_s
+        if len(behind) < fewest_behind:  # Only time without progress counts against `patience_s`.
+            fewest_behind, until = len(behind), trio.current_time() + patience_s
         living = {member.node for member in officer.members}
         present = living & {*tenant.chain.rotations[-1].present} or living
-        # Without a member that took part, the others can't switch to the new masking keys.
+        # While a participant is silent, the others can't switch to the new masking keys. They still get one round,
+        # which gives them their certificates.
         is_stuck = bool(reasons) and not present.isdisjoint(states.missing)
         if not behind or is_stuck or trio.current_time() >= until:
             break
+
         if reasons:
             await trio.sleep(POLL_S)
         for member in (member for member in officer.members if member.node in states.received):
             if member.node not in reasons:
                 progress(f"distributing the certificate and masking keys: {member.node}")
             reasons[member.node] = await _continue_at(officer, member, states.received[member.node], environment)
+
     waiting = {node: reasons[node] or "it doesn't use the new masking keys yet" for node in behind} | states.missing
     waiting_azs = {member.node: member.az for member in officer.members if member.node in waiting}
+    # A participant creates keys under the retired masking keys until it has switched, so none may be waiting. The
+    # others may lag only within one AZ, as when the rotation began.
     is_complete = present.isdisjoint(waiting) and not absence_obstacle(waiting_azs)
     removed = tuple(node for node in tenant.chain.rotations[-1].present if node not in living)
     set_aside = {node: state for node, state in states.received.items() if state.set_aside}

@@ -105,6 +105,8 @@ def merge_backups(
     # Skip backups that are encrypted to a different recovery key than the newest backup.
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}
     newest = opened[found[0].name]
+
+    # A removed member may be compromised, and its own backup needn't show the removal. So look in all backups.
     members = MemberRecords(
         record for each in opened.values() for record in each.records if record.kind is FactKind.MEMBER
     )
@@ -112,11 +114,14 @@ def merge_backups(
     trusted = {
         name: each for name, each in opened.items() if are_chosen or each.file.header.member.name not in removals
     }
+    # The result takes its header from the newest backup, so that one can't be skipped. If it lacks a restore that
+    # another backup records, two copies of the cluster have written here, and only the officer can choose.
     if found[0].name not in trusted or not all(_restores(each) <= _restores(newest) for each in trusted.values()):
         raise BackupInvalid(
             f"{found[0].name} is the newest, but its member was removed, or another copy of the cluster has written "
             f"here too; {CHOOSE}. A suspended member may have keys that the others lack: name it too if you trust it"
         )
+
     # Skip backups from before an earlier restore. They could hold the deletion of a key that the restore brought back.
     used = {name: each for name, each in trusted.items() if _restores(each) == _restores(newest)}
     merged = MemberRecords(record for each in used.values() for record in each.records)
@@ -125,6 +130,7 @@ def merge_backups(
         removal = removals.get(each.file.header.member.name)
         if each.name not in used and (are_chosen or removal is None or is_suspension(removal)):
             _check_redundant(each, opened.get(each.name), merged)
+
     records = [record for record in merged.facts.values() if not is_deleted(record, merged.get)]
     masking_keys = max((each.masking_keys for each in used.values()), key=len)  # They are only ever added.
     return replace(newest, records=records, masking_keys=masking_keys), list(used)

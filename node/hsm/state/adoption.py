@@ -59,11 +59,13 @@ def adoption(
     The old CA's key may have been stolen, so the update also quarantines suspect local records for the administrator to
     review. `source` has a peer's records to compare the local ones with. Raises `RecordRefused`.
     """
+    # Verify the new CA's records. A `ROTATION` record is signed by the CA before it, and `chain` has verified those.
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
         check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)
     written: dict[RecordId, Fact] = {}
     merge(written, [*chain.records, *signed])
+
     before, after = _identity_keys(store.of(FactKind.MEMBER)), _identity_keys(signed)
     if me not in after:
         raise RecordRefused(f"the new CA doesn't know the member {me}")
@@ -72,6 +74,7 @@ def adoption(
         source = AdoptionSource(was_missed=False, peer_records={})
     elif _is_removal(store.get(*own_id)):
         raise RecordRefused("the rotation would undo this member's removal")
+
     own_report = FactKind.OBJECT, MEMBER_REPORT + me.encode()  # The member may have been upgraded while it was away.
 
     def is_foreign(record: Fact) -> bool:
@@ -85,10 +88,12 @@ def adoption(
         for name, record in own.items()
         if name not in written and name != own_report and (is_foreign(record) or _is_suspect(record, source))
     }
+    # Replication resumes at the last place read from each peer, so it would never fetch a withdrawn record again.
     must_reread = any(record.origin != OFFICER for record in withdrawn.values())
+
     kept = {name: record for name, record in own.items() if name not in withdrawn} | written
     if source is None:
-        if must_reread:
+        if must_reread:  # Without a peer, nothing could replace the withdrawn records.
             raise RecordRefused("this member has records from a member that the new CA doesn't know")
     else:
         keys = {**after, OFFICER: chain.officer_key}
@@ -102,15 +107,23 @@ def adoption(
                     check_record(record, cluster_id=cluster_id, key_of=keys.get)
                     chain.check_generation(record)
                     written[name] = record
+
+    # The peer's deletions take effect in the same transaction.
     deleted = [name for name, record in kept.items() if is_deleted(record, lambda *id_: written.get(id_))]
-    # Membership changes that the new member list doesn't reflect are quarantined too.
-    unknown = [each for each in store.of(FactKind.MEMBER) if is_undone(each, written.get((each.kind, each.name)))]
+
+    # Set aside the membership changes that the new list undoes, so that the officer can repeat them.
+    undone = [each for each in store.of(FactKind.MEMBER) if is_undone(each, written.get((each.kind, each.name)))]
+    # Set withdrawn updates aside too. Erasing them could lose a key that is in use:
+    #   1. C misses the rotation, which removes D. D is cut off too, and keeps running.
+    #   2. C and D store a new key, and acknowledge it.
+    #   3. C returns, and withdraws the cluster's only copy.
+    # A withheld KMIP object can be erased, because this member has shown it to no client.
     updates = [record for record in withdrawn.values() if record.origin != OFFICER and not store.is_withheld(record)]
     return StoreUpdate(
         list(written.values()),
         erased=[*(name for name in withdrawn if name not in written), *deleted],
         places=dict.fromkeys(store.places, 0) if must_reread else {},
-        set_aside=[*unknown, *updates],
+        set_aside=[*undone, *updates],
     )
 
 

@@ -318,8 +318,11 @@ class ReplicatedState:
             with trio.CancelScope(shield=True):  # Removal closes the connection that delivered this record.
                 await self._erase_unless_suspended()
             return learnt
+
         others = self._checked([record for record in records if record.kind is not FactKind.MEMBER], learnt)
         await self._keep([record for record in others if record.kind not in _KEYS and record.kind not in OBJECT_KINDS])
+
+        # Don't import a key into the token if the same batch deletes it.
         deleted = {record.name for record in others if record.kind is FactKind.KEY_DELETED}
         keys = [
             record
