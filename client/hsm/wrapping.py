@@ -1,4 +1,4 @@
-"""Wraps a key for import into an HSM cluster, so that only an HSM's cryptographic module can unwrap it."""
+"""Wraps a key for import into an HSM cluster, so that only an HSM node's token can unwrap it."""
 
 import os
 from typing import Final

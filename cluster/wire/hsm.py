@@ -1,6 +1,6 @@
 """The requests that an HSM node accepts, and its responses (docs/internals/formats.md, "HSM link").
 
-The callers are KMS nodes, other HSM nodes, and the command line of the cluster's administrator (the officer). All
+The callers are KMS nodes, other HSM nodes, and the command line of the *officer*, who administers the cluster. All
 connect over TLS 1.3, and both sides present a certificate from the HSM cluster's CA. The first request must be `LogIn`,
 unless the certificate identifies the officer or an HSM node.
 
@@ -46,7 +46,7 @@ class HsmRole(StrEnum):
     """The role of a connection, which determines the operations that it may call."""
 
     OFFICER = "officer"
-    """The cluster's administrator, who manages members, users and orphaned keys, but can't use a key."""
+    """Manages members, users and orphaned keys, but can't use a key."""
     USER = "user"
     """A user that creates and uses the keys of a custom key store. `kmsuser` has this role."""
     MEMBER = "member"
@@ -183,8 +183,8 @@ class Spread(HsmMessage, frozen=True, gc=False):
     """The response to an update of an HSM cluster. It lists the members that haven't acknowledged the update.
 
     If a crypto user revokes or deletes something, this response also means that the update is durable (normally, on
-    disk in two AZs). If it isn't durable, the user gets the error `TOO_FEW_COPIES`. The cluster's administrator gets
-    this response even then, because their client can itself forward the update to the members in `missing`.
+    disk in two AZs). If it isn't durable, the user gets the error `TOO_FEW_COPIES`. The officer gets this response even
+    then, because their client can itself forward the update to the members in `missing`.
     """
 
     missing: tuple[NodeId, ...] = ()

@@ -77,8 +77,7 @@ class ContentType(StrEnum):
 class UserOption(StrEnum):
     """A setting that allows one crypto user to use mechanisms that are off by default, such as AES-CBC.
 
-    The HSM cluster's administrator (the officer) turns the setting on. It applies to the keys that the user creates
-    from then on.
+    The officer turns the setting on. It applies to the keys that the user creates from then on.
     """
 
     RSA_PKCS1_DECRYPT = "rsa-pkcs1-decrypt"
@@ -174,7 +173,7 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
     """Lists a page of the keys and other objects that a crypto user can see.
 
     The user's own objects come first, sorted by name. Objects shared by other users follow, in the order in which they
-    were shared. The cluster's administrator (the officer) gets the objects of all users.
+    were shared. The officer gets the objects of all users.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
@@ -306,8 +305,8 @@ class ShareKey(HsmRequest, frozen=True, gc=False):
 class DeleteObject(HsmRequest, frozen=True, gc=False):
     """Permanently deletes a key, certificate or data object.
 
-    Only the object's owner or the cluster's administrator (the officer) may send this request. It is idempotent. The
-    response (`Spread`) lists the members that haven't acknowledged the update.
+    Only the object's owner or the officer may send this request. It is idempotent. The response (`Spread`) lists the
+    members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.CRYPTO_USER, HsmRole.OFFICER)
@@ -330,11 +329,10 @@ class UseKey(HsmRequest, frozen=True, gc=False):
 
 
 class EnableApplications(HsmRequest, frozen=True, gc=False):
-    """Lets crypto users keep their own keys (application keys) in the HSM cluster.
+    """Lets crypto users keep their own keys, the *application keys*, in the HSM cluster.
 
-    Users' keys are replicated under dedicated key-wrapping keys, called masking keys. The HSM node that gets this
-    request sends those masking keys to every node that lacks them. The response (`Spread`) lists the nodes that haven't
-    acknowledged them.
+    Users' keys are replicated under dedicated masking keys. The HSM node that gets this request sends those masking
+    keys to every node that lacks them. The response (`Spread`) lists the nodes that haven't acknowledged them.
 
     If the masking keys don't exist yet, only one node may generate them. `node/hsm/state/masking_keys.py` has the rule
     that picks the node.
@@ -428,10 +426,9 @@ class MaskingState(HsmMessage, frozen=True, gc=False):
 
 
 class OfferMaskingKeys(HsmRequest, frozen=True, gc=False):
-    """Asks an HSM node for a temporary public key, under which the caller will send it the cluster's wrapping keys.
+    """Asks an HSM node for a temporary public key, under which the caller will send it the cluster's masking keys.
 
-    Those wrapping (masking) keys encrypt other keys for replication. The node generates the temporary key pair inside
-    its token. The response is a `Content` with the public key.
+    The node generates the temporary key pair inside its token. The response is a `Content` with the public key.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER

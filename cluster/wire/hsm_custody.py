@@ -23,7 +23,7 @@ _OFFICER: Final = (HsmRole.OFFICER,)
 
 
 class RecoveryKeyFact(HsmMessage, frozen=True, gc=False):
-    """The key to which the cluster's backups are encrypted, from the administrator-signed `RECOVERY_KEY` record."""
+    """The key to which the cluster's backups are encrypted, from the officer-signed `RECOVERY_KEY` record."""
 
     public_key: bytes
     """The RSA-3072 key to which tokens wrap the masking keys (SubjectPublicKeyInfo, DER)."""
@@ -43,8 +43,8 @@ class RecoveryKeyFact(HsmMessage, frozen=True, gc=False):
 class SetRecoveryKey(HsmRequest, frozen=True, gc=False):
     """Sets the recovery key, to which the HSM cluster's backups are encrypted.
 
-    The request carries a `RECOVERY_KEY` record, signed by the cluster's administrator (the officer). The response
-    (`Spread`) lists the members that haven't acknowledged the update.
+    The request carries a `RECOVERY_KEY` record, signed by the officer. The response (`Spread`) lists the members that
+    haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -55,8 +55,8 @@ class SetRecoveryKey(HsmRequest, frozen=True, gc=False):
 class BeginBackup(HsmRequest, frozen=True, gc=False):
     """Starts a backup of the HSM cluster at the member that receives this request.
 
-    The member snapshots its records, and encrypts its key-wrapping (masking) keys under the cluster's public backup key
-    (the recovery key). The response is a `BackupBegun`. The client then fetches the backup file with `ReadBackup`.
+    The member snapshots its records, and encrypts its masking keys under the cluster's public recovery key. The
+    response is a `BackupBegun`. The client then fetches the backup file with `ReadBackup`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER

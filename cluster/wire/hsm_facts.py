@@ -1,7 +1,7 @@
 """The signed records ("facts") that an HSM cluster's members replicate (formats.md, "Facts of an HSM cluster").
 
 A record has a kind, a name, a version and an origin. The origin signs the record, and is either a member or the
-cluster's administrator (the officer), who signs with the tenant's CA key.
+officer, who signs with the tenant's CA key.
 
 If two records have the same kind and name, the higher version wins. In a tie, a record that removes a member wins, and
 otherwise the one whose origin sorts later. Key records are immutable, so that no key can replace another.
@@ -19,7 +19,7 @@ from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 
 OFFICER: Final = "officer"
-"""The name of the cluster's administrator (the officer) in certificates and signed records. No member has it."""
+"""The officer's name in certificates and signed records. No member has it."""
 MEMBERS_MAX: Final = 16
 """The maximum number of current members. Removed ones don't count."""
 MEMBERS_EVER_MAX: Final = 1_000

@@ -1,4 +1,4 @@
-"""The requests that an HSM node accepts from its peers and from the cluster's administrator (the officer).
+"""The requests that an HSM node accepts from its peers and from the officer.
 
 See docs/internals/formats.md, "HSM link".
 """
@@ -171,7 +171,7 @@ class DeleteUser(HsmRequest, frozen=True, gc=False):
 
 
 class RecordCertificate(HsmRequest, frozen=True, gc=False):
-    """Adds a KMIP client certificate, issued by the cluster's administrator, to the HSM cluster's replicated records.
+    """Adds a KMIP client certificate, issued by the officer, to the HSM cluster's replicated records.
 
     The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 2 of the
     HSM link protocol.
@@ -209,7 +209,7 @@ class ChangeMember(HsmRequest, frozen=True, gc=False):
 
 
 class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
-    """Exports the cluster's masking key, which wraps other keys, for the joining member `node`.
+    """Exports the cluster's masking key for the joining member `node`.
 
     The response is a `Content` with that key, encrypted to the temporary public key in `node`'s membership record.
     """
@@ -222,9 +222,8 @@ class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
 class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
     """Reads a page of a member's records of users, credentials, key sharing, revocations and deletions.
 
-    During a network partition, the cluster's administrator (the officer) forwards these records to the members on the
-    other side with `RelayAccessRecords`. The response is a `Facts`. The request needs version 3 of the HSM link
-    protocol.
+    During a network partition, the officer forwards these records to the members on the other side with
+    `RelayAccessRecords`. The response is a `Facts`. The request needs version 3 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -235,10 +234,10 @@ class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
 class RelayAccessRecords(HsmRequest, frozen=True, gc=False):
     """Delivers access-control records from one HSM node to another, across a network partition between the two.
 
-    The cluster's administrator (the officer) reads the records from the first node, and sends this request to the
-    second. The records cover users, credentials, key sharing, revocations and deletions. Each record must be signed by
-    a current member, which has already checked any M-of-N approval. So this request needs no approval, and gives the
-    officer no new power. The response is a `Taken`. The request needs version 3 of the HSM link protocol.
+    The officer reads the records from the first node, and sends this request to the second. The records cover users,
+    credentials, key sharing, revocations and deletions. Each record must be signed by a current member, which has
+    already checked any M-of-N approval. So this request needs no approval, and gives the officer no new power. The
+    response is a `Taken`. The request needs version 3 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -297,9 +296,8 @@ class LogPart(HsmMessage, frozen=True, gc=False):
 class Introduce(HsmRequest, frozen=True, gc=False):
     """Sends the calling HSM node's membership record to a cluster member that may not know the caller yet.
 
-    The record is signed by the cluster's administrator (the officer). That signature authorises the request, so the
-    caller needs no other permission. The response is empty (`Done`). The request needs version 2 of the HSM link
-    protocol.
+    The record is signed by the officer. That signature authorises the request, so the caller needs no other permission.
+    The response is empty (`Done`). The request needs version 2 of the HSM link protocol.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = ()
@@ -310,7 +308,7 @@ class Introduce(HsmRequest, frozen=True, gc=False):
 class ReadFacts(HsmRequest, frozen=True, gc=False):
     """Reads an HSM node's replicated, signed records, in the order in which the node received them.
 
-    Wrapped keys are left out if the caller is the cluster's administrator (the officer) and not another node.
+    Wrapped keys are left out if the caller is the officer and not another node.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.MEMBER, HsmRole.OFFICER)

@@ -1,4 +1,4 @@
-"""The requests and records of a rotation, which replaces the HSM cluster's CA and the masking (key-wrapping) keys.
+"""The requests and records of a rotation, which replaces the HSM cluster's CA and the masking keys.
 
 They need at least version 3 of the HSM link protocol.
 """
@@ -87,9 +87,9 @@ class BeginRotation(HsmRequest, frozen=True, gc=False):
 class ContinueRotation(HsmRequest, frozen=True, gc=False):
     """The second step of a CA rotation: installs the member's new certificate, and distributes new masking keys.
 
-    Masking keys wrap other keys for replication. The receiving member generates the new masking keys, or sends them to
-    its peers. The cluster starts to wrap new keys with them once they have reached every member that took part in the
-    rotation. The request is idempotent, and its response is empty (`Done`).
+    The receiving member generates the new masking keys, or sends them to its peers. The cluster starts to wrap new keys
+    with them once they have reached every member that took part in the rotation. The request is idempotent, and its
+    response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
@@ -124,10 +124,9 @@ class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
 
 
 class ReadRotation(HsmRequest, frozen=True, gc=False):
-    """Requests an HSM node's progress in replacing the cluster's CA and its masking (key-wrapping) keys.
+    """Requests an HSM node's progress in replacing the cluster's CA and its masking keys.
 
-    The cluster's administrator may send it with a certificate from the current CA or an earlier one. The response is a
-    `RotationState`.
+    The officer may send it with a certificate from the current CA or an earlier one. The response is a `RotationState`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER, HsmRole.MEMBER)

@@ -1,4 +1,4 @@
-"""A node's background task for the archive, the region's continuous backup.
+"""A node's background task for the archive.
 
 It applies the archive's settings, schedules snapshots, integrity checks and pruning, and reports the status.
 """
@@ -76,7 +76,7 @@ log = structlog.get_logger(__name__)
 
 
 class Archiver:
-    """Writes, checks and prunes the archive: the region's continuous backup in an object store.
+    """Writes, checks and prunes the archive.
 
     It runs on nodes with the `[archive]` setting.
     """
@@ -259,7 +259,7 @@ class Archiver:
         return chain.snapshot.index <= self._doubtful_upto or age >= SNAPSHOT_EVERY_NS
 
     def _needs_configuration(self) -> bool:
-        """Whether this node should copy its settings for the archive (the continuous backup) to the replicated state.
+        """Whether this node should copy its settings for the archive to the replicated state.
 
         Any node may store the first settings, which starts archiving. If the nodes' settings differ, the Raft leader's
         settings win.
@@ -332,7 +332,7 @@ class Archiver:
             self._repair_backoff.reset()
 
     async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
-        """Restarts a damaged archive (the continuous backup) from a new snapshot, if this node is the Raft leader.
+        """Restarts a damaged archive from a new snapshot, if this node is the Raft leader.
 
         A follower only reports the fault, because the follower's view of the object store may be wrong. Returns the
         seconds until the archiver should run again.
@@ -370,7 +370,7 @@ class Archiver:
                 log.info("archive pruned", place=self.destination.place, objects=removed)
 
     async def _snapshot_after(self, wait_s: float, archive: ArchiveRecord, *, begins_chain: bool) -> float:
-        """Uploads a due snapshot to the archive (the continuous backup), unless another node does so within a delay.
+        """Uploads a due snapshot to the archive, unless another node does so within a delay.
 
         The delay is `wait_s` seconds on the Raft leader, and `STAND_IN_S` on other nodes. It starts again whenever
         another node advances the archive. The call doesn't sleep during the delay: it returns the seconds after which

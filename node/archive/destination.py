@@ -1,4 +1,4 @@
-"""A node's access to the archive (the region's continuous backup), used to upload both log segments and snapshots."""
+"""A node's access to the archive, used to upload both log segments and snapshots."""
 
 from enum import Enum
 from typing import Final
@@ -64,7 +64,7 @@ class Destination:
         return self._consensus.leader == self._node
 
     def archive(self) -> ArchiveRecord | None:
-        """Returns the replicated record that describes the region's archive (its continuous backup).
+        """Returns the replicated record that describes the region's archive.
 
         Returns None if archiving hasn't begun, or uses another bucket or directory than this node is configured for.
         """
@@ -122,9 +122,9 @@ class Destination:
     async def note_successor(self, archive: ArchiveRecord) -> None:
         """Sets a status warning if the archive shows that another copy of this region has been restored or recovered.
 
-        Each restore or recovery starts a new directory (timeline) in the archive. A newer directory that this region
-        doesn't know means that this region may have been replaced, and may be serving stale state. The region keeps
-        serving, because a restore drill creates such a directory too.
+        Each restore or recovery starts a new timeline in the archive. A newer one that this region doesn't know means
+        that this region may have been replaced, and may be serving stale state. The region keeps serving, because a
+        restore drill creates a timeline too.
         """
         if region_version(self._consensus.view) < features.ROLLBACK_DETECTION.since:
             return

@@ -1,4 +1,4 @@
-"""Finds out whether the region's continuous backup (archive) has writes that a surviving node's Raft log lacks.
+"""Finds out whether the region's archive has writes that a surviving node's Raft log lacks.
 
 `region recover` uses this after the loss of a quorum. The archived objects' names contain their log indexes, so
 nothing is downloaded but the fork points of timelines that the node doesn't know.
@@ -25,7 +25,7 @@ The store may be lost together with the voters, and must not delay the recovery 
 
 
 class ArchiveNotChecked(Exception):
-    """The region's continuous backup (archive) couldn't be compared with a node's Raft log. The message says why.
+    """The region's archive couldn't be compared with a node's Raft log. The message says why.
 
     After the loss of a quorum, that comparison shows whether the surviving node lacks any archived writes.
     """
@@ -33,29 +33,25 @@ class ArchiveNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ArchiveEnd:
-    """The highest Raft log index in one timeline of the archive (the region's continuous backup).
-
-    A timeline is a directory of snapshots and log segments. Each restore or recovery of the region starts a new one.
-    """
+    """The highest Raft log index in one timeline of the archive."""
 
     timeline: str
     index: int
 
     @property
     def name(self) -> str:
-        """The base name of the backup directory `timeline`."""
+        """The timeline's name, without its location."""
         return self.timeline.rpartition("/")[2]
 
 
 async def find_archive_end(store: ObjectStore, region: str, state: StateReader, *, log_end: int) -> ArchiveEnd:
-    """Returns the highest Raft log index that the region has uploaded to its archive (its continuous backup).
+    """Returns the highest Raft log index that the region has uploaded to its archive.
 
-    Each restore or recovery of the region starts a new directory in the archive. The search covers the directory that
-    `state` names, and any directories that were started later. Raises `ArchiveNotChecked` if the index can't be
-    determined, for example because the store can't be listed.
+    The search covers the timeline that `state` names, and any that were started later. Raises `ArchiveNotChecked` if
+    the index can't be determined, for example because the store can't be listed.
 
     `log_end` is the last index of this node's Raft log. If the archive goes no further, but is a stale copy or has one
-    of those later directories, `ArchiveNotChecked` is raised too: the node could still lack writes.
+    of those later timelines, `ArchiveNotChecked` is raised too: the node could still lack writes.
     """
     try:
         with trio.move_on_after(LIST_S_MAX):

@@ -1,4 +1,4 @@
-"""The object names in the archive, a region's continuous backup of Raft snapshots and log segments.
+"""The object names of the archive's snapshots and segments.
 
 Each name describes its object, so that a listing is enough to plan a restore.
 

@@ -69,7 +69,7 @@ class RestorePlan:
 
 
 class BeforeOldestSnapshot(BackupRefused):
-    """The requested restore point is earlier than the oldest snapshot in the archive directory being restored."""
+    """The requested restore point is earlier than the oldest snapshot in the timeline being restored."""
 
     def __init__(self, oldest: ListedSnapshot) -> None:
         super().__init__(f"its oldest snapshot is later than that: it has index {oldest.snapshot.index}")

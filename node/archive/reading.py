@@ -59,7 +59,7 @@ def checked_head(content: bytes, segment: ArchivedSegment, origin: SegmentOrigin
     """Parses an archived log segment's header, and checks that the object wasn't renamed or moved.
 
     The header must match `segment`, the log position in the object's name. If `origin` is given, the header must also
-    name the same region and archive directory (timeline) as `origin`. Raises `BackupRefused` otherwise.
+    name the same region and timeline as `origin`. Raises `BackupRefused` otherwise.
     """
     head = read_segment_head(content)
     if origin is not None and head.origin != origin:

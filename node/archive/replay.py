@@ -1,4 +1,4 @@
-"""Rebuilds a region's state from its continuous backup (the archive), by applying Raft log entries to a snapshot."""
+"""Rebuilds a region's state from its archive, by applying Raft log entries to a snapshot."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -164,7 +164,7 @@ class Replay:
         self._state.refresh()
 
     def keyring_for(self, state: StateReader) -> Keyring:
-        """Returns the domain keys (the region's key-wrapping keys) that decrypt the key material in `state`.
+        """Returns the domain keys that decrypt the key material in `state`.
 
         The result includes domain keys that were generated after the snapshot from which the restore started.
         """

@@ -1,6 +1,6 @@
 """Keeps a region from serving after all its nodes' disks were rolled back to an earlier state.
 
-The evidence comes from the archive, the region's continuous backup of committed Raft log entries.
+The evidence comes from the archive, which has only committed Raft log entries.
 
 1. Before a starting node joins Raft, it looks for archived entries beyond the end of its own log. A MAC shows that this
    region wrote them.
@@ -53,8 +53,8 @@ log = structlog.get_logger(__name__)
 class RollbackGuard:
     """Detects at start-up whether the region's disks were rolled back, by comparing the Raft log with the archive.
 
-    The node doesn't serve while the archive (the continuous backup) has writes that the node's log lacks. Call `look`
-    before the node joins Raft, and `run` afterwards.
+    The node doesn't serve while the archive has writes that the node's log lacks. Call `look` before the node joins
+    Raft, and `run` afterwards.
     """
 
     def __init__(

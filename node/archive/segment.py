@@ -1,4 +1,4 @@
-"""The file format of a segment: consecutive Raft log entries in the region's continuous backup (the archive).
+"""The file format of a segment: consecutive Raft log entries in the archive.
 
 Like a backup (`backup/format.py`), a segment is encrypted to a public key, the recovery key. Sizes are in bytes:
 
@@ -6,8 +6,8 @@ Like a backup (`backup/format.py`), a segment is encrypted to a public key, the 
 
 The header (head) contains a random 32-byte secret, encrypted to the recovery key. The content's encryption key is
 derived from that secret, the whole header, and the region's secret authentication key. The authentication key keeps
-outsiders from forging a segment. The header names the segment's log position and archive directory, so a segment can't
-be moved. The derivation uses the label `keycluster/archive/1` instead of the label for backups.
+outsiders from forging a segment. The header names the segment's log position and timeline, so a segment can't be moved.
+The derivation uses the label `keycluster/archive/1` instead of the label for backups.
 
 Nodes lack the private recovery key, so they can't verify a segment by decrypting it. Once a region is upgraded to
 version 5, the header therefore ends with a MAC, by which a node recognises its own region's segments:
@@ -45,7 +45,7 @@ _DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionEr
 
 
 class SegmentOrigin(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Identifies the region that wrote an archived log segment, and the segment's directory in the archive."""
+    """Identifies the region that wrote an archived log segment, and the segment's timeline."""
 
     region: str
     region_id: str

@@ -82,7 +82,7 @@ class LogSource:
 
 
 class SegmentWriter:
-    """Uploads new Raft log entries to the archive, the region's continuous backup.
+    """Uploads new Raft log entries to the archive.
 
     The caller must subscribe it to state changes as a `StateCache`, and pass all applied entries to `note_applied`.
     """

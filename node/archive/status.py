@@ -19,7 +19,7 @@ LAG_WARNED_S: Final = 15.0
 
 @dataclass(frozen=True, slots=True)
 class ArchiverCondition:
-    """One node's view of the health of the continuous backup. Only nodes with the `[archive]` setting have one."""
+    """One node's view of the health of the archive. Only nodes with the `[archive]` setting have one."""
 
     config: ArchiveConfig
     lag_s: float

@@ -1,4 +1,4 @@
-"""Lists the snapshots and log segments in one directory (timeline) of the archive, and chains consecutive segments."""
+"""Lists the snapshots and log segments in one timeline of the archive, and chains consecutive segments."""
 
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable, Sequence
@@ -48,7 +48,7 @@ class SegmentPath:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Lists the snapshots and Raft log segments in one directory (timeline) of a region's continuous backup.
+    """Lists the snapshots and Raft log segments in one timeline of the archive.
 
     Each restore or recovery of the region starts a new timeline. All methods may raise `ObjectStoreFailed`.
     """

@@ -28,7 +28,7 @@ class RestorableRange:
 
 @dataclass(slots=True)
 class TimelineReport:
-    """The result of verifying one directory (timeline) of the archive: the restorable log ranges, and any problems."""
+    """The result of verifying one timeline of the archive: the restorable log ranges, and any problems."""
 
     newest: BackupHead | None = None
     """The header of the newest intact snapshot."""
@@ -71,7 +71,7 @@ async def verify_timeline(
 
     for snapshot, head in heads:
         # A gap isn't damage if archiving restarted from this snapshot, as it does after a long outage, or when the
-        # backups' encryption key is replaced.
+        # recovery key is replaced.
         if report.ranges and snapshot.follows > report.ranges[-1].last:
             report.problems.append(f"the entries after index {report.ranges[-1].last} can't be restored")
         if not report.ranges or head.index > report.ranges[-1].last:

@@ -48,8 +48,8 @@ BATCH: Final = 32
 def released(materials: Mapping[bytes, Fact], lookup: Lookup) -> dict[bytes, Fact]:
     """Returns the versions of a key's material, except new ones that may not be used for encryption yet.
 
-    After a rotation of the cluster's key-wrapping keys (`hsm rotate`), keys get new material. That material is approved
-    for encryption (released) once it is in a backup and on all HSM nodes.
+    After a rotation of the cluster's masking keys (`hsm rotate`), keys get new material. That material is *released*,
+    or approved for encryption, once it is in a backup and on all HSM nodes.
     """
     return {
         name: record
@@ -88,7 +88,7 @@ class FreshMaterial:
         return self._outdated
 
     def exposed_keys(self) -> list[bytes]:
-        """Returns the keys that still encrypt with material from before the last rotation of the key-wrapping keys.
+        """Returns the keys that still encrypt with material from before the last rotation of the masking keys.
 
         That material counts as exposed, because anybody who can decrypt a backup from before the rotation (`hsm
         rotate`) can read it.

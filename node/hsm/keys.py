@@ -233,7 +233,7 @@ class TenantKeys:
     async def _material_to_encrypt_with(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
         """Chooses a version of the key's material, and counts one encryption against its AES-GCM usage limit.
 
-        Returns the version's name in the HSM's cryptographic module.
+        Returns the version's name in the token.
         """
         for _ in range(2):
             exhausted: list[HsmRefusal] = []

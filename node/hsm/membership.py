@@ -122,8 +122,8 @@ class MembershipCommands:
     async def public_trouble(self) -> str:
         """Returns the reason why this HSM node isn't fully working, or "". The message is safe to show to anybody.
 
-        Errors from the cryptographic module (token) or the audit log are replaced by fixed messages, because the
-        originals may contain file paths.
+        Errors from the token or the audit log are replaced by fixed messages, because the originals may contain file
+        paths.
         """
         if trouble := self.trouble():
             return trouble
@@ -212,7 +212,7 @@ class MembershipCommands:
         )
 
     async def change(self, fact: Fact) -> Spread:
-        """Adds, updates or removes an HSM node: stores and replicates its administrator-signed membership record."""
+        """Adds, updates or removes an HSM node: stores and replicates its officer-signed membership record."""
         if fact.kind is not FactKind.MEMBER:
             raise HsmRefusal(HsmCode.INVALID, "this is not a member record")
         is_new = NodeId(fact.name.decode(errors="replace")) not in self._sharing.members()
@@ -236,7 +236,7 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.INVALID, f"the cluster has had {MEMBERS_EVER_MAX:,} members and can admit no more")
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
-        """Exports the cluster's masking (key-wrapping) key, encrypted for the joining HSM node `node`.
+        """Exports the cluster's masking key, encrypted for the joining HSM node `node`.
 
         Raises `HsmRefusal` if `node` isn't waiting to join, or if this node must first catch up with its existing peers
         after a restart.
@@ -258,7 +258,7 @@ class MembershipCommands:
         return Facts((), *self._page(request.after, _is_access_record))
 
     async def take_relayed(self, request: RelayAccessRecords) -> Taken:
-        """Stores records of users and revocations that the administrator's client has copied from another HSM node.
+        """Stores records of users and revocations that the officer's client has copied from another HSM node.
 
         Only records signed by a current cluster member are accepted. A removed node's signature proves nothing, because
         anybody with that node's disk could use its signing key.
@@ -272,7 +272,7 @@ class MembershipCommands:
     # Requests from other members.
 
     async def introduce(self, public_key: bytes, record: Fact) -> Done:
-        """Stores the administrator-signed membership record that a connecting member presents about itself.
+        """Stores the officer-signed membership record that a connecting member presents about itself.
 
         This lets a new member prove its membership to a node that was down during the join. That node would normally
         hear of the join from its other peers, but those peers may all be lost.

@@ -1,4 +1,4 @@
-"""The tenant directory: the files that an HSM cluster's administrator (the officer) keeps, apart from any node.
+"""The tenant directory: the files that an HSM cluster's officer keeps, apart from any node.
 
     ca.pem            the cluster's CA certificate, which KMS regions use as the trust anchor
     officer.sealed    the CAs' private keys and CA rotation records, encrypted under the officer's passphrase
@@ -85,7 +85,7 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
 
 
 class ProposedRotation(Struct, frozen=True, array_like=True):
-    """A CA rotation that the administrator has prepared, with the new CA's private key, and whose outcome is unknown.
+    """A CA rotation that the officer has prepared, with the new CA's private key, and whose outcome is unknown.
 
     The proposal is saved to disk before it is sent to the cluster. Otherwise an interrupted command could lose the
     private key of a CA that the cluster has already accepted.
@@ -108,7 +108,7 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """The HSM cluster's CA with its private key, held in memory while the administrator uses it."""
+    """The HSM cluster's CA with its private key, held in memory while the officer uses it."""
 
     cluster_id: str
     authority: Authority
@@ -126,7 +126,7 @@ class Tenant:
         return CaChain(first, self.rotations)
 
     def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
-        """Returns the administrator's credentials as they will be after the CA rotation that `record` describes.
+        """Returns the officer's credentials as they will be after the CA rotation that `record` describes.
 
         `private_key` is the new CA's key. The old CA's key is added to `retired_keys`.
         """
@@ -135,7 +135,7 @@ class Tenant:
         return Tenant(self.cluster_id, authority, (*self.rotations, record), None, True, retired_keys)
 
     def earlier(self, ca: bytes) -> "Tenant | None":
-        """Returns the administrator's credentials as they were when `ca`, an earlier CA of the cluster, was current.
+        """Returns the officer's credentials as they were when `ca`, an earlier CA of the cluster, was current.
 
         Returns None if that CA's private key wasn't kept, as after a restore from a backup.
         """
@@ -159,7 +159,7 @@ class Tenant:
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """The end of an HSM node's hash-chained audit log when the administrator last read it: entry count and hash."""
+    """The end of an HSM node's hash-chained audit log when the officer last read it: entry count and hash."""
 
     entries: int
     head: bytes
@@ -167,7 +167,7 @@ class LogPosition:
 
 @dataclass(slots=True)
 class KnownCluster:
-    """The contents of `members.json`: the administrator's cache of HSM nodes' addresses and audit log checkpoints."""
+    """The contents of `members.json`: the officer's cache of HSM nodes' addresses and audit log checkpoints."""
 
     cluster_id: str = ""
     members: tuple[HsmMember, ...] = ()
@@ -200,7 +200,7 @@ def certify(
 
 
 def new_client(tenant: Tenant, name: str, *, entropy: Entropy, now: WallTime) -> TlsIdentity:
-    """Generates a TLS client key and certificate for connecting to the HSM nodes as the administrator or a region."""
+    """Generates a TLS client key and certificate for connecting to the HSM nodes as the officer or a region."""
     private_key = new_private_key(entropy)
     certificate = certify(tenant, name, public_key_of_private(private_key), entropy=entropy, now=now)
     # With the links, a member that has missed a rotation completes the handshake, and can say so.
@@ -217,7 +217,7 @@ def certified_name(certificate: bytes) -> str:
 
 
 def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk, entropy: Entropy) -> None:
-    """Creates the administrator's directory, with the HSM cluster's CA certificate and its encrypted private key.
+    """Creates the tenant directory, with the HSM cluster's CA certificate and its encrypted private key.
 
     Raises `SealError` if the passphrase's length is invalid, and `TenantMissing` if the directory is already in use.
     """
@@ -229,7 +229,7 @@ def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk,
 
 
 def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk, entropy: Entropy) -> None:
-    """Saves the HSM cluster's CA in the administrator's directory, `folder`.
+    """Saves the HSM cluster's CA in the tenant directory, `folder`.
 
     First it atomically replaces `officer.sealed`, which holds the CA's private key encrypted under `passphrase`. Then
     it writes the CA's certificate to `ca.pem`. Raises `SealError` if the passphrase's length is invalid.
@@ -260,7 +260,7 @@ def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
     """Copies `officer.sealed`, the file with the CAs' encrypted private keys, and returns the copy's path.
 
     Call this before restoring a cluster that was lost in the middle of a CA rotation. The restore deletes the new CA's
-    key from the file, but the administrator needs that key to manage any surviving HSM node that uses the new CA.
+    key from the file, but the officer needs that key to manage any surviving HSM node that uses the new CA.
     """
     path = folder / f"{OFFICER_NAME}.before-restore"
     disk.replace(path, disk.read(folder / OFFICER_NAME) or b"")
@@ -268,7 +268,7 @@ def keep_sealed_copy(folder: Path, *, disk: Disk) -> Path:
 
 
 def copy_client_certificates(source: Path, target: Path, *, disk: Disk) -> None:
-    """Copies the administrator's saved KMIP client certificates from the directory `source` to `target`."""
+    """Copies the officer's saved KMIP client certificates from the directory `source` to `target`."""
     for name in (name for name in disk.list(source / CLIENTS_NAME) if name.endswith(".pem")):
         disk.make_folder(target / CLIENTS_NAME)
         disk.replace(target / CLIENTS_NAME / name, disk.read(source / CLIENTS_NAME / name) or b"")
@@ -306,7 +306,7 @@ def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:
 
 
 def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
-    """Reads the administrator's cache of the HSM nodes' addresses and audit log checkpoints, `members.json`.
+    """Reads the officer's cache of the HSM nodes' addresses and audit log checkpoints, `members.json`.
 
     Returns an empty cache if the file doesn't exist. Raises `TenantMissing` if it is malformed.
     """

@@ -30,8 +30,8 @@ async def prepare_token(
 ) -> HsmSecrets:
     """Prepares a new HSM node's PKCS #11 token for use. Idempotent.
 
-    Pass `pins` if the administrator has already initialised the token. Otherwise the node initialises a free token,
-    with PINs derived from its own secret.
+    Pass `pins` if the officer has already initialised the token. Otherwise the node initialises a free token, with PINs
+    derived from its own secret.
 
     `save` must write `secrets` to disk, so that an interrupted call can be retried. Returns the updated secrets. Raises
     `TokenFailed`.
@@ -86,7 +86,7 @@ async def explained(error: TokenError, config: HsmConfig, secrets: HsmSecrets | 
 
 
 async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> HsmSecrets:
-    """Verifies the PKCS #11 PINs from the administrator, and returns the node's secrets with those PINs added.
+    """Verifies the PKCS #11 PINs from the officer, and returns the node's secrets with those PINs added.
 
     Each PIN is tried only once on the token. Raises `TokenFailed`.
     """
@@ -99,7 +99,7 @@ async def with_pins(config: HsmConfig, secrets: HsmSecrets, pins: TokenPins) -> 
 
 
 def open_token(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> Token:
-    """Creates the object for this HSM node's token (key storage). The caller must then start the token's `run` method.
+    """Creates the object for this HSM node's token. The caller must then start the token's `run` method.
 
     Raises `TokenFailed` if the configuration specifies a different token from the one that the node was created with.
     """

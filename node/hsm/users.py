@@ -1,7 +1,7 @@
 """The users of an HSM cluster: passwords, logins and lockouts.
 
 Five different wrong passwords in a row on one HSM node lock the user on all nodes. Open sessions continue, so an
-attacker can't disconnect a KMS region by guessing passwords. Only the administrator can unlock a user, by setting a new
+attacker can't disconnect a KMS region by guessing passwords. Only the officer can unlock a user, by setting a new
 password, which revokes the user's sessions.
 
 If two nodes update a user's record concurrently, the higher version number wins. A lockout adds only 1 to the version,
@@ -250,7 +250,7 @@ class PasswordLogins(ABC, Generic[U]):
         return self._clock.wall() // SECOND
 
     def _next_epoch(self, base: UserSnapshot[U]) -> int:
-        """Returns the next password version (epoch) for a user. Storing a new epoch revokes the user's sessions."""
+        """Returns the next password epoch for a user. Storing a new epoch revokes the user's sessions."""
         # A timestamp, because a counter could repeat. If one password reset raised it from 4 to 5, a node that missed
         # that reset would also choose 5 for the next one, and fail to revoke the sessions opened between the two.
         return max(base.epoch + 1, self._clock.wall())
@@ -258,7 +258,7 @@ class PasswordLogins(ABC, Generic[U]):
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
         """Stores a user's deletion or password reset, so that no concurrent update can undo it.
 
-        Both are actions of the HSM cluster's administrator (the officer).
+        Both are actions of the officer.
         """
         sharing, by_time = self._sharing, self._version_time_s(user) * OFFICER_LEAP - base.version
         account, password = account_permission(base.name, user), password_permission(base.name, user)
@@ -304,7 +304,7 @@ class Users(PasswordLogins[UserFact]):
         self.clients: list[ClientSession] = []
 
     def is_shut_out(self, name: str) -> bool:
-        """Whether the HSM cluster's administrator has deleted the user or KMIP client with this name.
+        """Whether the officer has deleted the user or KMIP client with this name.
 
         KMIP clients authenticate only by certificate, so deleting a client's name is the way to block it.
         """
@@ -361,7 +361,7 @@ class Users(PasswordLogins[UserFact]):
     # Updates by the officer.
 
     async def set_password(self, name: str, password: str) -> Spread:
-        """Creates a user or resets its password, at the administrator's request. Raises `HsmRefusal`."""
+        """Creates a user or resets its password, at the officer's request. Raises `HsmRefusal`."""
         if name == OFFICER or not name.isprintable():
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
         new = await self._passwords.hash(password)

@@ -134,7 +134,7 @@ class CaChain:
         return min(rotation.renew_by_s for rotation in self.rotations[generation:])
 
     def has_confirmed(self, certificate: bytes) -> bool:
-        """Whether the administrator listed this client certificate as still trusted during the latest CA rotation."""
+        """Whether the officer listed this client certificate as still trusted during the latest CA rotation."""
         return certificate_digest(certificate) in self._confirmed
 
     @cached_property

@@ -44,7 +44,7 @@ ACCESS_KINDS: Final = (
     FactKind.USER, FactKind.CRYPTO_USER, FactKind.REVOCATION, FactKind.KEY_SHARE, FactKind.KEY_DELETED,
     FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3, FactKind.USER_OPTION,
 )  # fmt: skip
-"""The kinds of record that the administrator may relay between nodes, besides client certificates. None has a key."""
+"""The kinds of record that the officer may relay between nodes, besides client certificates. None has a key."""
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 DEVICE_MATERIAL_LABEL: Final = b"keycluster/hsm/device-material/1"
@@ -105,7 +105,7 @@ class RecordRefused(Exception):
 
 
 class RecordSigner:
-    """Signs replicated records on behalf of one author (origin): an HSM node or the cluster's administrator."""
+    """Signs replicated records on behalf of one author (origin): an HSM node or the officer."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:
         """Creates a signer for the author named `origin`, whose `private_key` is an EC P-256 key in PKCS #8 (DER)."""
@@ -251,7 +251,7 @@ def has_key(fact: Fact) -> bool:
 
 
 def without_key(fact: Fact) -> Fact:
-    """Returns the record with any wrapped key or secret data removed, so that it can be shown to the administrator.
+    """Returns the record with any wrapped key or secret data removed, so that it can be shown to the officer.
 
     A record that is redacted also loses its signature, which would no longer match.
     """
@@ -281,7 +281,7 @@ def kept_key_record_name(fact: Fact, keeper: NodeId) -> bytes:
 
 
 def masking_generation(fact: Fact) -> int:
-    """Returns the number of the key-wrapping (masking) key under which the key in this record is wrapped.
+    """Returns the generation of the masking key under which the key in this record is wrapped.
 
     The cluster's original masking key is number 0. Each CA rotation adds one with the next number.
     """
@@ -311,7 +311,7 @@ def needed_device_keys(facts: Iterable[Fact]) -> tuple[DeviceKey, ...]:
 
 
 def material_name(fact: Fact) -> bytes:
-    """Returns the 16-byte identifier under which each member's token (key storage) holds this record's key material."""
+    """Returns the 16-byte identifier under which each member's token holds this record's key material."""
     return material_name_of(fact.name)
 
 

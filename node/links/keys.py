@@ -29,7 +29,7 @@ WRAP_LABEL: Final = "keycluster/link/wrap/1"
 
 
 def new_link_keys(region: str, keyring: Keyring, entropy: Entropy) -> tuple[LinkKeys, bytes]:
-    """Generates the key pairs for a replication link to `region`. Returns the public and the encrypted private keys."""
+    """Generates the key pairs for a link to `region`. Returns the public and the encrypted private keys."""
     seed, pair = entropy.random_bytes(SIGNING_KEY_BYTES), entropy.new_wrap_key_pair(hybrid=True)
     signing = Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
     nonce = entropy.random_bytes(NONCE_BYTES)
@@ -40,7 +40,7 @@ def new_link_keys(region: str, keyring: Keyring, entropy: Entropy) -> tuple[Link
 
 
 def open_link_keys(link: LinkRecord, keyring: Keyring) -> tuple[Ed25519PrivateKey, WrapKeyPair]:
-    """Decrypts this region's private keys for a replication link. Raises KMSInternalException if that fails."""
+    """Decrypts this region's private keys for a link. Raises KMSInternalException if that fails."""
     try:
         secret = open_secret(keyring, Purpose.LINK, link.private_keys_sealed, owner=link_row(link.region))
     except (GenerationUnknown, TokenInvalid) as error:
@@ -114,7 +114,7 @@ class OpenLink:
 
 
 def open_link(state: StateReader, region: str, *, keyring: Keyring, entropy: Entropy) -> OpenLink | None:
-    """Loads the replication link to `region`, and decrypts its private keys.
+    """Loads the link to `region`, and decrypts its private keys.
 
     Returns None unless an operator has accepted a link to that region. Raises KMSInternalException if the keys can't be
     decrypted.

@@ -44,7 +44,7 @@ def fingerprint(region: str, region_id: str, to_region: str, keys: LinkKeys) -> 
 
 
 def write_offer(own: RegionRecord, link: LinkRecord, addresses: tuple[str, ...], keyring: Keyring) -> str:
-    """Returns the signed document (offer) that an operator takes to another region to link it to this one.
+    """Returns the signed offer that an operator takes to another region to link it to this one.
 
     `addresses` are those at which this region's nodes serve Keycluster's native protocol.
     """
@@ -55,7 +55,7 @@ def write_offer(own: RegionRecord, link: LinkRecord, addresses: tuple[str, ...],
 
 
 def read_offer(text: str, *, own: RegionRecord, peer_region: str, expected_fingerprint: str) -> tuple[LinkPeer, str]:
-    """Verifies the signed document (offer) with which `peer_region` proposes a link to this region.
+    """Verifies the signed offer with which `peer_region` proposes a link to this region.
 
     Returns that region's details and the offer's fingerprint. Raises ValidationException. The error omits the actual
     fingerprint, so that the operator must get the fingerprint from the other region, and can't copy it from the error

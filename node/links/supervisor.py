@@ -39,7 +39,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(slots=True)
 class _Health:
-    """The health of one replication link to another region, as the Raft leader has observed it."""
+    """The health of one link to another region, as the Raft leader has observed it."""
 
     connected: bool | None = None
     """Whether the other region is reachable. None until the first attempt has ended."""
@@ -179,7 +179,7 @@ class RegionLinks:
 
 
 def link_warnings(links: tuple[admin.RegionLink, ...]) -> tuple[str, ...]:
-    """Returns a warning for each replication link to another region that needs an operator's attention."""
+    """Returns a warning for each link to another region that needs an operator's attention."""
     return tuple(filter(None, map(_warning, links)))
 
 

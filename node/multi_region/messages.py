@@ -77,8 +77,7 @@ class KeyList(Part, frozen=True, tag=3):
 class Compare(Part, frozen=True, tag=4):
     """An anti-entropy request: asks another region which of its multi-Region keys don't have the expected state.
 
-    Each key's expected state is sent as a hash. The other region rejects the request if its region version (the feature
-    level that all its nodes support) is below 4.
+    Each key's expected state is sent as a hash. The other region rejects the request if its region version is below 4.
     """
 
     keys: Annotated[tuple[tuple[KeyId, bytes], ...], Meta(max_length=COMPARED_MAX)]  # Each key's id and digest.
@@ -225,8 +224,8 @@ def command_for(
 def _without_later_fields(report: KeyReport, version: int) -> KeyReport:
     """Returns another region's report about a multi-Region key, with all fields newer than `version` cleared.
 
-    `version` is the feature level that all nodes of this region support. During a rolling upgrade, nodes on the old
-    release ignore the newer fields, and the upgraded nodes must behave the same way.
+    `version` is the region version. During a rolling upgrade, nodes on the old release ignore the newer fields, and the
+    upgraded nodes must behave the same way.
     """
     if version < features.ANNOUNCED_DELETIONS.since:
         report = replace(report, is_pending_deletion=False)

@@ -52,8 +52,8 @@ class DeregisterHsmCluster(Body, frozen=True, tag=91):
 class UpdateHsmMembers(Body, frozen=True, tag=100):
     """Internal: reports the HSMs that joined, moved or left a custom key store's cluster.
 
-    The HSM cluster's administrator (its officer) signed these changes, and the leader has verified the signatures
-    against the cluster's trust anchor.
+    The HSM cluster's officer signed these changes, and the leader has verified the signatures against the cluster's
+    trust anchor.
     """
 
     since: ClassVar[int] = features.HSM_MONITORING.since

@@ -43,8 +43,8 @@ def is_compared(state: StateReader, region: str, term: Term) -> bool:
 def uncompared_regions(state: StateReader, account: str, term: Term) -> list[str]:
     """Returns the linked regions that may have rotated the account's multi-Region keys without this region's knowledge.
 
-    A region is included if the replication link to it is inactive. A region is also included if a comparison of the two
-    regions' keys is outstanding. That comparison must be repeated in each Raft `term`, and after each loss of contact.
+    A region is included if the link to it is inactive. A region is also included if a comparison of the two regions'
+    keys is outstanding. That comparison must be repeated in each Raft `term`, and after each loss of contact.
     """
     if region_version(state) < features.FAILBACK.since:
         return []

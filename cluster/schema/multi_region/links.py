@@ -51,7 +51,7 @@ class LinkState(StrEnum):
 
 
 class LinkKeys(Record, frozen=True):
-    """The public keys that one region uses on a replication link to another region.
+    """The public keys that one region uses on a link to another region.
 
     One key verifies the owning region's messages. The other key wraps key material that is sent to the owning region.
     """
@@ -61,7 +61,7 @@ class LinkKeys(Record, frozen=True):
 
 
 class LinkPeer(Record, frozen=True):
-    """The stored description of the region at the other end of a replication link.
+    """The stored description of the region at the other end of a link.
 
     Its id and public keys are fixed when the operators set the link up. That region keeps the other fields, such as its
     accounts and addresses, up to date through messages over the link.
@@ -100,7 +100,7 @@ class LinkRecord(Record, frozen=True):
 
     @property
     def is_open(self) -> bool:
-        """Whether this replication link to another region is in a state that allows sending and receiving messages."""
+        """Whether this link to another region is in a state that allows sending and receiving messages."""
         return self.state in (LinkState.SYNCING, LinkState.ACTIVE)
 
     @property
@@ -153,12 +153,12 @@ def load_link(state: StateReader, region: str) -> LinkRecord | None:
 
 
 def load_links(state: StateReader) -> list[LinkRecord]:
-    """Returns this region's replication links to other regions, sorted by the other region's name."""
+    """Returns this region's links to other regions, sorted by the other region's name."""
     return [decode_record(row, LinkRecord) for _, row in state.scan(Table.LINKS, limit=LINKS_MAX)]
 
 
 def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
-    """Returns the replication link to `region`, after checking that the link can carry the account's keys.
+    """Returns the link to `region`, after checking that the link can carry the account's keys.
 
     The link must be active, and both regions must allow the account on it. Otherwise ValidationException is raised.
     Tenants see that error, so its message doesn't reveal whether a link exists for other accounts.
@@ -242,7 +242,7 @@ class ConfirmRegionLink(Body, frozen=True, tag=224):
 
 
 class ActivateRegionLink(Body, frozen=True, tag=225):
-    """An internal Raft command that marks the replication link to another region as active.
+    """An internal Raft command that marks the link to another region as active.
 
     It is proposed once this region has fetched the updates that it had missed from the other region.
     """

@@ -4,7 +4,7 @@ The tables here are the replication queues, one for each other region and accoun
 state that region has yet to acknowledge, oldest first and each at most once. All other replication state is stored with
 the key (`MultiRegion`).
 
-Multi-Region keys need region version (cluster-wide feature level) 3 or later.
+Multi-Region keys need region version 3 or later.
 """
 
 from collections.abc import Iterator
@@ -89,8 +89,7 @@ def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
 def ready_material(key: KeyRecord) -> bytes:
     """Returns the id of the new material in a multi-Region key's pending rotation, if this region can use the material.
 
-    Returns b"" if this region lacks the material, or must first write the material to the archive (the region's
-    continuous backup).
+    Returns b"" if this region lacks the material, or must first write the material to the archive.
     """
     pending = None if key.multi_region is None else key.backing_key(key.multi_region.config.pending)
     return pending.id if pending is not None and pending.token and not pending.awaits_archive else b""

@@ -4,7 +4,7 @@ Each region keeps its own copy of the roster, and the copies merge as a state-ba
 a merge keeps each region's latest addition and latest removal. So promoting a replica or restoring a backup can't undo
 an addition or removal that any of the key's regions remembers.
 
-Rosters need region version (cluster-wide feature level) 4 or later. See docs/internals/decisions/multi-region-keys.md.
+Rosters need region version 4 or later. See docs/internals/decisions/multi-region-keys.md.
 """
 
 from enum import IntEnum

@@ -151,7 +151,7 @@ def note_comparison(transition: Transition, body: NoteComparison) -> None:
 
 
 def hold_links(state: StateWriter) -> None:
-    """Pauses all replication links to other regions until an operator confirms each of them.
+    """Pauses all links to other regions until an operator confirms each of them.
 
     It is called after a restore from a backup or a recovery from a lost quorum, in which this region may have lost
     writes.

@@ -94,7 +94,7 @@ def receive_key_report(transition: Transition, body: ReceiveKeyReport) -> KeyEve
 
 
 def _senders_link(transition: Transition, body: ReceiveKeyReport) -> LinkRecord:
-    """Returns the replication link over which another region's message arrived.
+    """Returns the link over which another region's message arrived.
 
     Raises KmsError if the link has since been closed, or now leads to a different peer.
     """
@@ -270,8 +270,8 @@ def _decide_handover(transition: Transition, key: KeyRecord, previous: str) -> K
     """Returns this replica after it has accepted or refused becoming the primary through UpdatePrimaryRegion.
 
     The replica refuses if the account's policies or the key's state forbid the change. It also refuses if it lacks
-    imported key material, or a replication link to one of the key's regions. After a refusal, the region `previous`
-    becomes the primary again.
+    imported key material, or a link to one of the key's regions. After a refusal, the region `previous` becomes the
+    primary again.
     """
     now, here, arn = transition.now, transition.region.region, transition.arn(key)
     try:

@@ -270,7 +270,7 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 
 
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
-    """Removes (drops) a region from a multi-Region key, so that the removed region gets no more key material.
+    """Drops a region from a multi-Region key, so that the region gets no more key material.
 
     Normally the command must run in the primary's region. To repeat a removal that a restore from a backup has undone,
     pass the original removal's id as `drop_id`.

@@ -25,8 +25,7 @@ _PROVENANCES_MAX: Final = 2
 def report_of(key: KeyRecord, to: str, *, version: int) -> KeyReport:
     """Builds the message that describes this region's copy of a multi-Region key to the region `to`.
 
-    `version` is the version that this region has been upgraded to, which determines the features that the message may
-    use.
+    `version` is the region version, which determines the features that the message may use.
     """
     shared = shared_of(key)
     return KeyReport(

@@ -160,7 +160,7 @@ class ApplicationKeys:
     ) -> list[ObjectInfo]:
         """Lists a page of the objects that `account` owns, sorted by name, followed by those shared with it.
 
-        If `account` is None, the caller is the cluster's administrator, and gets all users' objects.
+        If `account` is None, the caller is the officer, and gets all users' objects.
         """
 
         def is_listed(name: bytes) -> bool:
@@ -604,11 +604,11 @@ class ApplicationKeys:
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
         """Deletes a key or other object on behalf of its owner, `account`.
 
-        If `account` is None, the caller is the cluster's administrator. With `force`, the administrator can
-        delete an object that has CKA_DESTROYABLE false.
+        If `account` is None, the caller is the officer. With `force`, the officer can delete an object that has
+        CKA_DESTROYABLE false.
 
-        An owner gets `HsmRefusal` if too few HSM nodes have stored the deletion. The administrator doesn't,
-        because the administrator's client forwards the deletion to further nodes and counts the copies itself.
+        An owner gets `HsmRefusal` if too few HSM nodes have stored the deletion. The officer doesn't, because the
+        officer's client forwards the deletion to further nodes and counts the copies itself.
         """
         if account is None or name in self._objects.owned[account]:
             await self._record_names(self._viewers([name]))

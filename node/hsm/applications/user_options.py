@@ -1,4 +1,4 @@
-"""Per-user options (`UserOption`) with which the HSM's administrator allows mechanisms that are off by default."""
+"""Per-user options (`UserOption`) with which the officer allows mechanisms that are off by default."""
 
 from collections.abc import Sequence
 

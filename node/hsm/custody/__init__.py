@@ -1,6 +1,6 @@
 """Backups, quorum approval and rotation of an HSM cluster (docs/hsm/).
 
-quorum_record.py    reads which M of N officers (administrators) must approve a request
+quorum_record.py    reads which M of N officers must approve a request
 descriptions.py     describes a request to the officers who approve it
 quorum.py           enforces that approval on an HSM node
 recovery_key.py     generates and opens the recovery key

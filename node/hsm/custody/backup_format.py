@@ -2,9 +2,9 @@
 
     magic ‖ version u8 ‖ frame(header) ‖ frame(chunk)… ‖ frame("") ‖ frame(signature)      frame(x) = length u32 ‖ x
 
-The first chunk holds the cluster's key-wrapping (masking) keys, themselves wrapped, and the others hold signed records.
-A member encrypts the chunks, so the administrator who fetches a backup can't remove records from it, not even with the
-CA's key. The member's signature lets anybody check the file without decrypting it.
+The first chunk holds the cluster's masking keys, themselves wrapped, and the others hold signed records. A member
+encrypts the chunks, so the officer who fetches a backup can't remove records from it, not even with the CA's key. The
+member's signature lets anybody check the file without decrypting it.
 """
 
 import hashlib

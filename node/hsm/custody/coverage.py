@@ -1,7 +1,7 @@
 """Tracks which of a member's keys are in a backup.
 
 A key counts as backed up in two cases. Either the key is in this HSM node's automatic backup, and that backup is still
-in the backup store. Or the key is in a manual backup, and the administrator has confirmed saving the file.
+in the backup store. Or the key is in a manual backup, and the officer has confirmed saving the file.
 
 In both cases the keys are listed by name, so no timestamps are compared. A backup counts only if it is encrypted to the
 cluster's current recovery key.
@@ -95,7 +95,7 @@ class BackupCoverage:
         return (record.kind, record.content) != (FactKind.OBJECT_DELETED, SESSION_KEY_TOMBSTONE)
 
     async def write_receipt(self, contents: BackupContents) -> list[Fact]:
-        """Marks the keys in a manual backup as backed up, once the cluster's administrator has saved the file.
+        """Marks the keys in a manual backup as backed up, once the officer has saved the file.
 
         Returns the signed records that list those keys, for the caller to replicate. Raises `HsmRefusal`.
         """

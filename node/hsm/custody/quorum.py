@@ -1,4 +1,4 @@
-"""Enforces, on one HSM node, that M of N officers (the cluster's administrators) approve administrative requests.
+"""Enforces, on one HSM node, that M of N officers approve administrative requests.
 
 The client announces a request and gets a challenge. The officers sign the challenge, and the client submits their
 signatures. The node then lets that client send that request once. Challenges exist only in this node's memory, so
@@ -80,7 +80,7 @@ class _PendingCommand:
 
 
 class QuorumGate:
-    """Rejects an administrative request unless M of N officers (HSM administrators) have signed a challenge for it.
+    """Rejects an administrative request unless M of N officers have signed a challenge for it.
 
     All methods may raise `HsmRefusal`.
     """

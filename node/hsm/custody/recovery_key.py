@@ -1,4 +1,4 @@
-"""The recovery key: the RSA key pair that protects an HSM cluster's key-wrapping (masking) keys in backups.
+"""The recovery key: the RSA key pair that protects an HSM cluster's masking keys in backups.
 
 The RSA private key is stored only in encrypted form. Decrypting it requires a secret that is split into shares, which
 custodians hold (`identity/recovery_key.py`). The CA's private key is stored in the same encrypted form, so a restore

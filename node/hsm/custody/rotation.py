@@ -1,4 +1,4 @@
-"""Handles the requests that rotate an HSM cluster's CA and its key-wrapping (masking) keys.
+"""Handles the requests that rotate an HSM cluster's CA and its masking keys.
 
 `cluster/wire/hsm_rotation.py` defines the requests, and docs/internals/decisions/hsm-rotation.md has the design.
 """
@@ -47,7 +47,7 @@ from keycluster.node.hsm_protocol.link_client import HsmMember
 
 
 class RotationCommands:
-    """Handles the requests that rotate an HSM cluster's CA and its masking (key-wrapping) keys.
+    """Handles the requests that rotate an HSM cluster's CA and its masking keys.
 
     All handlers may raise `HsmRefusal`, `RecordRefused` or `TokenError`.
     """
@@ -107,7 +107,7 @@ class RotationCommands:
         """Raises `HsmRefusal` if a CA rotation may have brought a removed HSM node back into the cluster.
 
         A rotation installs a member list that was signed in advance. A node removed after the signing is still on that
-        list, and would receive the cluster's new key-wrapping keys.
+        list, and would receive the cluster's new masking keys.
 
         `present` names the nodes that took part in the rotation. All of them must respond and have the new CA.
         """

@@ -1,9 +1,9 @@
 """The KMIP 1.0 to 1.4 server of an HSM node, where the tenant's databases, hypervisors and storage systems keep keys.
 
-KMIP objects are stored encrypted, under a key that exists only in the cluster's tokens (its key storage devices). A
-client can export its objects with KMIP's `Get`. The keys of a KMS custom key store must never be exported, so they
-aren't available over KMIP. A KMIP object can also be just a reference to a non-exportable key in the tokens, such as a
-crypto user's key. Clients can use that key, but `Get` never returns its secret value.
+KMIP objects are stored encrypted, under a key that exists only in the cluster's tokens. A client can export its objects
+with KMIP's `Get`. The keys of a KMS custom key store must never be exported, so they aren't available over KMIP. A KMIP
+object can also be just a reference to a non-exportable key in the tokens, such as a crypto user's key. Clients can use
+that key, but `Get` never returns its secret value.
 
     ttlv          the encoding
     spec          tags and enumerations

@@ -1,6 +1,6 @@
-"""Access control for KMIP clients, and the HSM administrator's commands that block clients and revoke certificates.
+"""Access control for KMIP clients, and the officer's commands that block clients and revoke certificates.
 
-The administrator blocks a client by deleting the HSM user of the same name. That also revokes the client's existing
+The officer blocks a client by deleting the HSM user of the same name. That also revokes the client's existing
 certificates, so the client needs a new one if it is ever unblocked.
 
 Old releases can block a client, but can't revoke certificates. While any HSM node runs such a release, the revocation
@@ -47,8 +47,8 @@ class ClientAccess:
     async def check(self, client: KmipClient) -> None:
         """Rejects a client that is blocked or whose certificate is revoked.
 
-        Records each certificate at its first use, so that the HSM administrator can also list certificates that were
-        issued offline.
+        Records each certificate at its first use, so that the officer can also list certificates that were issued
+        offline.
         """
         certificate = client.certificate
         if certificate is not None and not self._sharing.is_removed:

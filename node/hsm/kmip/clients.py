@@ -1,8 +1,8 @@
 """Identifies a KMIP client by its certificate.
 
-The HSM cluster's administrator issues KMIP client certificates with names that begin with `kmip/`. Other certificates
-from the cluster's CA are rejected, so a region's or a member's key can't be used for KMIP. The next component of the
-name is the *owner*, which determines the objects that the client sees:
+The officer issues KMIP client certificates with names that begin with `kmip/`. Other certificates from the cluster's CA
+are rejected, so a region's or a member's key can't be used for KMIP. The next component of the name is the *owner*,
+which determines the objects that the client sees:
 
     kmip/vcenter           its own
     kmip/payments/db1      those of all clients under kmip/payments

@@ -66,7 +66,7 @@ async def locate(call: Call, fields: Fields) -> Payload:
 
 
 def _selects_shared(wanted: Attribute) -> bool:
-    """Whether a KMIP Locate filter asks for the keys that other HSM users (crypto users) have shared with the client.
+    """Whether a KMIP Locate filter asks for the keys that crypto users have shared with the client.
 
     Two filters do: the Object Group `crypto-user`, and a Name that begins with `crypto-user/`. All other searches omit
     shared keys. Otherwise a crypto user could share a key that matches a client's search, and so trick the client into

@@ -76,7 +76,7 @@ class TokenKeys:
     async def generate(self, owner: str, key_type: KeyType, usage: Usage, *, uid: str) -> bytes:
         """Generates a key in the HSM's token for a KMIP client, and returns the key's internal name.
 
-        The key is labelled with `uid`, so that an administrator can tell which KMIP object it belongs to.
+        The key is labelled with `uid`, so that the officer can tell which KMIP object it belongs to.
         """
         request = GenerateKey(Creation(self._entropy.random_bytes(KEY_NAME_BYTES)), key_type, usage, Attributes(uid))
         with self._translated():

@@ -1,4 +1,4 @@
-"""The code behind the `keycluster hsm` commands of a cluster's administrator (the officer). Servers never import it.
+"""The code behind the officer's `keycluster hsm` commands. Servers never import it.
 
 client.py          `Officer`: operations on a running cluster
 link.py            a connection that collects approvals, and sends them to the members
@@ -9,9 +9,9 @@ health.py          finds partitions between members, and wrong clocks
 suspension.py      finds keys that only a removed member has, and copies them to the cluster
 ceremony.py        creates and renews members
 restore.py         creates a member from a backup
-rotation.py        replaces the CA and the masking (key-wrapping) keys
+rotation.py        replaces the CA and the masking keys
 backup_client.py   sets the recovery key, and fetches a backup
-journal.py         the administrator's local list of deletions and revocations
+journal.py         the officer's local list of deletions and revocations
 """
 
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, Outcome, Responses, living_members, read_status

@@ -1,4 +1,4 @@
-"""The administrator's client for HSM backups: manages the key that encrypts them, and downloads them from a node."""
+"""The officer's client for HSM backups: manages the recovery key, and downloads backups from a node."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -49,7 +49,7 @@ class FetchedBackup:
     missing: Mapping[NodeId, str]
     """The members that didn't respond, each with the reason. Updates that only they have aren't in the backup."""
     set_aside: tuple[NodeId, ...] = ()
-    """The members that have withdrawn (set aside) updates after a rotation. Those updates aren't in the backup."""
+    """The members that have set aside updates after a rotation. Those updates aren't in the backup."""
 
 
 async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, str]]:
@@ -83,7 +83,7 @@ async def fetch_backup(
 
     Before the download, `on_snapshot(event, backup_id)` is called so that the caller can note the backup in its local
     journal. The event is normally `BACKUP`. It is `PARTIAL_BACKUP` if a node didn't respond, or if the nodes disagreed
-    about users, permissions, deletions or the key that encrypts backups.
+    about users, permissions, deletions or the recovery key.
 
     Raises `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
     """

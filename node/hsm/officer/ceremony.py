@@ -1,10 +1,10 @@
 """The procedures (ceremonies) that create and renew the nodes of an HSM cluster.
 
-They run on the node's machine, and need the directory with the administrator's CA key (the tenant directory).
+They run on the node's machine, and need the CA's key from the tenant directory.
 
-All nodes share a masking key, which wraps other keys for replication. The first node generates the masking key. A later
-node's token generates a single-use transport key pair, which exists only in memory. The administrator signs the
-transport public key with the CA, and an existing node wraps the masking key under that public key.
+All nodes share a masking key. The first node generates the masking key. A later node's token generates a single-use
+transport key pair, which exists only in memory. The officer signs the transport public key with the CA, and an existing
+node wraps the masking key under that public key.
 
 An interrupted ceremony resumes when it is run again. A node counts as joined only once its token has the masking key.
 """
@@ -56,8 +56,8 @@ async def found_cluster(
 ) -> HsmMember:
     """Creates an HSM cluster's first node, and the user `kmsuser` with `password`.
 
-    The call can be repeated until the administrator has recorded the node as a member. Pass `pins` if the administrator
-    has already initialised the PKCS #11 token. Raises `OfficerFailed`, `SealError` or `TokenError`.
+    The call can be repeated until the officer has recorded the node as a member. Pass `pins` if the officer has already
+    initialised the PKCS #11 token. Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
     if tenant.rotations:
         raise OfficerFailed("the tenant directory has a cluster already: `keycluster hsm join` adds a member")
@@ -121,8 +121,8 @@ async def join_cluster(
 async def _check_no_attempt_can_begin(officer: Officer) -> None:
     """Raises `OfficerFailed` if an interrupted CA rotation may still take effect. Call this before adding an HSM node.
 
-    The rotation would install a member list from before the join, and so drop the new node. The administrator's client
-    has to make this check, because a member that hasn't heard of the rotation would accept the join.
+    The rotation would install a member list from before the join, and so drop the new node. The officer's client has to
+    make this check, because a member that hasn't heard of the rotation would accept the join.
     """
     if officer.tenant.proposed is None:
         return
@@ -151,7 +151,7 @@ async def renew_member(
     """Issues a stopped member a new certificate for its configured addresses, and announces any change of address.
 
     Needs no other running member, so the whole cluster can change addresses while it is stopped. Pass `pins` if the
-    administrator has changed the token's PINs. Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
+    officer has changed the token's PINs. Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
     """
     disk = environment.disk
     if not disk.size(config.data / SEALED_NAME):

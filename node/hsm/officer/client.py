@@ -1,6 +1,6 @@
-"""The client with which an administrator (the officer) manages a running HSM cluster.
+"""The client with which the officer manages a running HSM cluster.
 
-It runs on any machine that has the directory with the administrator's credentials (the tenant directory).
+It runs on any machine that has the tenant directory.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -62,7 +62,7 @@ T = TypeVar("T")
 
 
 class OfficerFailed(Exception):
-    """An administrative operation on an HSM cluster failed. The message is one line for the administrator."""
+    """An administrative operation on an HSM cluster failed. The message is one line for the officer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Responses(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of an administrator's update: which HSM nodes missed the update, and whether enough AZs stored it.
+    """The result of an officer's update: which HSM nodes missed the update, and whether enough AZs stored it.
 
     An update is never rolled back. Even if too few AZs stored it, it stays in effect on the nodes that received it.
     """
@@ -88,7 +88,7 @@ class Outcome:
 
 
 class Officer:
-    """The client with which an administrator (the officer) manages an HSM cluster."""
+    """The client with which the officer manages an HSM cluster."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class Officer:
 
     @asynccontextmanager
     async def link(self, member: HsmMember) -> AsyncIterator[OfficerLink]:
-        """Connects to an HSM node as the cluster's administrator. Raises `LinkLost`.
+        """Connects to an HSM node as the officer. Raises `LinkLost`.
 
         If a request needs M-of-N approval, the returned connection collects the approvals automatically.
         """
@@ -332,7 +332,7 @@ class Officer:
     def note_members(self, records: Sequence[Fact]) -> None:
         """Updates this client's list of HSM nodes from membership records.
 
-        A record is ignored unless it is signed by the cluster's administrator and supersedes the one already known.
+        A record is ignored unless it is signed by the officer and supersedes the one already known.
         """
         keys = {OFFICER: public_key_of(self.tenant.ca)}
         for record in records:

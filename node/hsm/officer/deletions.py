@@ -1,7 +1,7 @@
 """Predicts from an HSM node's records whether it would refuse to delete a crypto user or one of that user's keys.
 
-During a network partition, the administrator's client runs such a deletion on each side in turn. The client checks all
-sides beforehand, because a deletion on the first side can't be undone if the second side refuses.
+During a network partition, the officer's client runs such a deletion on each side in turn. The client checks all sides
+beforehand, because a deletion on the first side can't be undone if the second side refuses.
 """
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal

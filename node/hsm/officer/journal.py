@@ -1,11 +1,11 @@
-"""The administrator's local journal of backups, revocations and deletions: one JSON object per line.
+"""The officer's local journal of backups, revocations and deletions: one JSON object per line.
 
 Restoring a backup would undo all later revocations and deletions. So the restore reads this journal, repeats the
 revocations, and reports which deleted keys are back. The file needs no signature, because a forged entry could only
 take access away, or choose among the keys in the tenant's own devices.
 
-The table `EFFECTS` says which entry, if any, each of the administrator's requests adds to the journal. It must list
-every type of request, so that a new command can't be left out by mistake.
+The table `EFFECTS` says which entry, if any, each of the officer's requests adds to the journal. It must list every
+type of request, so that a new command can't be left out by mistake.
 """
 
 from collections.abc import Callable, Sequence
@@ -110,7 +110,7 @@ require(
 
 
 def entry_for(request: HsmRequest, now_s: int) -> JournalEntry | None:
-    """Returns the journal entry for an administrator's request, or None if the request is irrelevant to restores.
+    """Returns the journal entry for an officer's request, or None if the request is irrelevant to restores.
 
     A restore uses the journal to repeat revocations that followed the backup. So call this for every request that may
     have taken effect, even if no response arrived.
@@ -136,7 +136,7 @@ def device_keys_in(entries: Sequence[JournalEntry]) -> list[DeviceKey]:
 
 
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
-    """Appends an entry to the HSM administrator's journal of backups, revocations and deletions.
+    """Appends an entry to the officer's journal of backups, revocations and deletions.
 
     The caller must lock `tenant`, the directory that holds the journal. Blocking. Raises `OSError`.
     """
@@ -146,7 +146,7 @@ def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
 
 
 def copy_journal(source: Path, target: Path, *, disk: Disk) -> None:
-    """Copies the HSM administrator's journal of backups, revocations and deletions to another directory.
+    """Copies the officer's journal of backups, revocations and deletions to another directory.
 
     Blocking. Raises `OSError`.
     """
@@ -154,10 +154,10 @@ def copy_journal(source: Path, target: Path, *, disk: Disk) -> None:
 
 
 def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
-    """Reads the HSM administrator's journal of backups, revocations and deletions.
+    """Reads the officer's journal of backups, revocations and deletions.
 
-    `tenant` is the directory that holds the journal. Blocking. Raises `ValueError`, with a message for the
-    administrator, if a line is malformed.
+    `tenant` is the directory that holds the journal. Blocking. Raises `ValueError`, with a message for the officer, if
+    a line is malformed.
     """
     path, entries = tenant / JOURNAL_NAME, []
     for number, line in enumerate((disk.read(path) or b"").splitlines(), start=1):
@@ -171,7 +171,7 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 
 
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
-    """Returns the entries of the HSM administrator's command journal whose effects may be missing from a backup.
+    """Returns the entries of the officer's command journal whose effects may be missing from a backup.
 
     Normally these are the entries written during or after the backup.
 

@@ -1,4 +1,4 @@
-"""The administrator's connection to an HSM node, which collects M-of-N approvals for the requests that need them."""
+"""The officer's connection to an HSM node, which collects M-of-N approvals for the requests that need them."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ async def no_approvals(request: ApprovalRequest) -> Sequence[Approval]:
 
 @dataclass(frozen=True, slots=True)
 class OfficerHooks:
-    """Callbacks with which the administrator's client collects M-of-N approvals and updates its local files."""
+    """Callbacks with which the officer's client collects M-of-N approvals and updates the tenant directory."""
 
     collect_approvals: Callable[[ApprovalRequest], Awaitable[Sequence[Approval]]] = no_approvals
     """Waits until enough officers have signed. Raises `ApprovalFailed`."""
@@ -32,7 +32,7 @@ class OfficerHooks:
 
 
 class OfficerLink(HsmLink):
-    """The administrator's connection to one HSM node."""
+    """The officer's connection to one HSM node."""
 
     def __init__(self, stream: ByteStream, *, cluster_id: str, hooks: OfficerHooks) -> None:
         super().__init__(stream)

@@ -1,4 +1,4 @@
-"""Holds and compares the replicated records (keys, users, members) that the administrator reads from HSM nodes."""
+"""Holds and compares the replicated records (keys, users, members) that the officer reads from HSM nodes."""
 
 from collections import Counter
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Relays users, revocations and deletions through the administrator's client during a partition between HSM nodes.
+"""Relays users, revocations and deletions through the officer's client during a partition between HSM nodes.
 
 A command runs at one node only. The client then copies the resulting signed records to the nodes across the partition.
 So all nodes get the same outcome, and the command needs M-of-N approval only once. A node accepts relayed records only

@@ -6,8 +6,8 @@ removed.
 AES-GCM limits the encryptions per key, and the number performed after the backup is unknown. So restored key material
 only decrypts, and every key gets new material with a full quota of encryptions.
 
-The administrator's files may show that the CA was rotated after the backup. The restored cluster then gets the newer CA
-and new key-wrapping (masking) keys, so the restore doesn't undo the rotation.
+The tenant directory may show that the CA was rotated after the backup. The restored cluster then gets the newer CA and
+new masking keys, so the restore doesn't undo the rotation.
 
 An interrupted restore resumes when it is run again with the same backup.
 """
@@ -259,7 +259,7 @@ async def _import_records(state: ReplicatedState, plan: RestorePlan, progress: C
 
 
 async def _renew_masking_keys(state: ReplicatedState, token: Token) -> None:
-    """Makes a restored cluster use the key-wrapping (masking) keys that belong to its current CA.
+    """Makes a restored cluster use the masking keys that belong to its current CA.
 
     Each CA rotation also replaces the masking keys. If the backup is too old to have the current ones, new ones are
     generated.
@@ -291,11 +291,11 @@ async def _add_materials(state: ReplicatedState, now: int) -> int:
 
 
 async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalEntry], report: RestoreReport) -> None:
-    """Repeats, in a restored cluster, the revocations that the administrator performed after the backup was taken.
+    """Repeats, in a restored cluster, the revocations that the officer performed after the backup was taken.
 
-    `entries` come from the administrator's journal. They include revoked certificates, deleted users and password
-    resets. Key deletions aren't repeated, but only added to `report`, because recovering a deleted key may be the
-    purpose of the restore.
+    `entries` come from the officer's journal. They include revoked certificates, deleted users and password resets. Key
+    deletions aren't repeated, but only added to `report`, because recovering a deleted key may be the purpose of the
+    restore.
     """
     objects = {name.hex() for name in (*state.keys, *state.objects.by_name)}
     for entry in entries:

@@ -61,7 +61,7 @@ Save = Callable[[Tenant], None]
 class RotationPlan:
     """The HSM nodes, KMS regions and client certificates that will keep their access after a CA rotation.
 
-    The cluster's administrator (the officer) must confirm this list before the rotation begins.
+    The officer must confirm this list before the rotation begins.
     """
 
     generation: int
@@ -96,7 +96,7 @@ class RotationProgress:
     waiting: Mapping[NodeId, str]
     """The members that lack a part of the rotation, each with the reason."""
     set_aside: Mapping[NodeId, RotationState]
-    """The members that have withdrawn (set aside) updates made under the old CA, which await the officer's decision."""
+    """The members that have set aside updates made under the old CA, which await the officer's decision."""
     removed: tuple[NodeId, ...]
     """The members that took part, and have been removed since. They may have the new masking keys."""
 
@@ -196,10 +196,9 @@ def _check_single_outcome(officer: Officer, asked: Set[NodeId], absent: Sequence
 
 
 async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
-    """Finds the HSM nodes that have quarantined updates after a CA rotation, and returns each one's rotation status.
+    """Finds the HSM nodes that have set aside updates after a CA rotation, and returns each one's rotation status.
 
-    A node quarantines (sets aside) updates that could have been made with a stolen key of the old CA, until the
-    administrator reviews them. Nodes that don't respond are omitted.
+    Nodes that don't respond are omitted.
     """
     states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
     return {node: state for node, state in states.received.items() if state.set_aside}
@@ -252,9 +251,9 @@ async def begin_rotation(
     save: Save,
     environment: Environment,
 ) -> None:
-    """Switches the HSM cluster to a new CA, and to a new key for encrypting its backups (the recovery key).
+    """Switches the HSM cluster to a new CA and a new recovery key.
 
-    On success, the administrator's client `officer` uses the new CA too.
+    On success, `officer` uses the new CA too.
     """
     old, now = officer.tenant, environment.clock.wall()
     authority, link_certificate = renew_authority(
@@ -309,9 +308,9 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
 async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = True) -> bool:
     """Finds out whether an interrupted CA rotation took effect. If so, saves the new CA and makes `officer` use it.
 
-    A rotation may have been attempted several times, each time with a different new CA and recovery key (which decrypts
-    backups). Returns True only if an attempt other than the latest took effect. The caller must then warn the
-    administrator to keep the recovery key from that attempt.
+    A rotation may have been attempted several times, each time with a different new CA and recovery key. Returns True
+    only if an attempt other than the latest took effect. The caller must then warn the officer to keep the recovery key
+    from that attempt.
 
     Raises `OfficerFailed` if the rotation has split the cluster, or if unreachable nodes leave the outcome unknown.
     Commands other than `hsm rotate` pass `is_rotating=False` to tolerate an unknown outcome.
@@ -339,7 +338,7 @@ async def settle_proposal(officer: Officer, *, save: Save, is_rotating: bool = T
         raise OfficerFailed(
             f"the interrupted rotation may have begun at members that don't respond ({silent}): start or remove them"
         )
-    # The proposed CA stays in the officer's files, because the rotation request may still be in transit.
+    # The proposed CA stays in the tenant directory, because the rotation request may still be in transit.
     return False
 
 
@@ -347,7 +346,7 @@ async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: C
     """Raises `OfficerFailed` if an interrupted CA rotation has split the HSM cluster in two.
 
     The cluster is split if the nodes in `rotated` have the new CA, but some node reports that all of those nodes have
-    been removed. Only the administrator knows whether those removals are genuine, or were forged with the old CA's key.
+    been removed. Only the officer knows whether those removals are genuine, or were forged with the old CA's key.
     """
     for node, status in (await officer.ask_each(read_status)).received.items():
         if rotated <= {each.node for each in status.members if each.is_removed}:
@@ -361,10 +360,10 @@ async def _check_not_abandoned(officer: Officer, rotated: Set[NodeId], silent: C
 
 
 async def survivors_tenant(officer: Officer) -> tuple[Tenant, list[NodeId]]:
-    """Returns the administrator's credentials under an old CA, and the names of the HSM nodes that still use an old CA.
+    """Returns the officer's credentials under an old CA, and the names of the HSM nodes that still use an old CA.
 
     This is for recovery when all nodes that took part in the last CA rotation are lost. The surviving nodes missed the
-    rotation, and so reject the administrator's current credentials.
+    rotation, and so reject the officer's current credentials.
 
     The caller must then start a new rotation. The survivors can't complete the one that they missed, because they would
     have to compare their records with a node that took part in it.
@@ -394,7 +393,7 @@ async def continue_rotation(
 ) -> RotationProgress:
     """Completes the last CA rotation at every member that responds, and returns how far the rotation has got.
 
-    Each member gets a certificate from the new CA, and the cluster's new masking (key-wrapping) keys.
+    Each member gets a certificate from the new CA, and the cluster's new masking keys.
     """
     await officer.learn_members()
     # The rotation installed a list of members that was signed before it began, and so has undone any later removal.
@@ -438,10 +437,10 @@ async def continue_rotation(
 
 
 async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:
-    """Tells the HSM node `node` to keep or destroy the keys that it has quarantined after a CA rotation.
+    """Tells the HSM node `node` to keep or destroy the keys that it has set aside after a CA rotation.
 
     If a node misses a rotation, it goes on trusting the old CA, whose key may have been stolen. So once it learns of
-    the rotation, it quarantines (sets aside) the keys that its peers lack: an attacker could have created them.
+    the rotation, it sets aside the keys that its peers lack: an attacker could have created them.
     """
     member = next((member for member in officer.members if member.node == node), None)
     if member is None:
@@ -468,8 +467,8 @@ def _has_rotated(state: RotationState, tenant: Tenant) -> bool:
 async def _continue_at(officer: Officer, member: HsmMember, state: RotationState, environment: Environment) -> str:
     """Continues a CA rotation at one HSM node. Returns "" on success, or else the reason for the failure.
 
-    The node is sent a certificate from the new CA. The node then generates the cluster's new masking (key-wrapping)
-    keys or, if it already has those keys, sends them to its peers.
+    The node is sent a certificate from the new CA. The node then generates the cluster's new masking keys or, if it
+    already has those keys, sends them to its peers.
     """
     entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
     certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)

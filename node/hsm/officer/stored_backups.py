@@ -3,8 +3,8 @@
 Records are merged by the same rules as in replication, so it doesn't matter which node wrote its backup last.
 
 A backup's date can be wrong, so it is checked against the backup's contents. For example, the backup with the latest
-date may be encrypted to a key that another backup shows to have been replaced. The restore then stops, and the
-administrator must choose which nodes' backups to use.
+date may be encrypted to a key that another backup shows to have been replaced. The restore then stops, and the officer
+must choose which nodes' backups to use.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -97,10 +97,10 @@ def merge_backups(
 
     `found` must begin with the newest backup. Backups are skipped if they use a different recovery key than the newest,
     or predate the cluster's last restore. So are the backups of removed nodes, unless `are_chosen` says that the
-    administrator selected the nodes explicitly.
+    officer selected the nodes explicitly.
 
-    Raises `BackupInvalid` if the newest backup would be skipped, or if skipping one could lose data that the
-    administrator hasn't agreed to discard.
+    Raises `BackupInvalid` if the newest backup would be skipped, or if skipping one could lose data that the officer
+    hasn't agreed to discard.
     """
     # Skip backups that are encrypted to a different recovery key than the newest backup.
     opened = {each.name: decrypt(each.file) for each in for_last_recovery_key(found)}

@@ -1,7 +1,7 @@
 """Checks whether a removed HSM node has keys that the rest of the cluster lacks.
 
 A node that is unreachable when it is removed keeps its keys, and is called *suspended*. It erases them only once every
-key has a copy elsewhere, or if the administrator forces the erasure (design.md, rule H4).
+key has a copy elsewhere, or if the officer forces the erasure (design.md, rule H4).
 """
 
 from collections.abc import Callable, Sequence
@@ -68,7 +68,7 @@ async def compare_suspended(
 
 
 def describe_lacking(source: MemberRecords, replica: MemberRecords) -> list[str]:
-    """Describes each key, deletion or other update that `source` has and `replica` lacks, for the administrator."""
+    """Describes each key, deletion or other update that `source` has and `replica` lacks, for the officer."""
     texts = (
         describe_key(record, source.get) if is_new_key(record, replica.get) else describe_update(_subject(record))
         for record in filter(replica.lacks, source.facts.values())

@@ -7,7 +7,7 @@ restriction_records.py  revocations and other restrictions that no concurrent up
 user_records.py      a user's record, with deletions and password resets applied
 adoption.py          switches to a new CA after a rotation
 rotation_attempts.py refuses new members while a CA rotation may still take effect
-set_aside.py         the updates quarantined after a CA rotation, for the administrator's review
+set_aside.py         the updates set aside after a CA rotation, for the officer's review
 retired_cas.py       which certificates from earlier CAs stay valid
 expiries.py          the effective expiry of client certificates
 member_tls.py        the member's own certificate
@@ -17,7 +17,7 @@ counts.py            the number of objects of each kind
 member_reports.py    each member's version of the link protocol
 key_material.py      the copies of custom key stores' keys in the token
 objects.py           application keys and certificates, their index, and the keys' copies in the token
-masking_keys.py      generates key-wrapping (masking) keys, and gives them to every member
+masking_keys.py      generates masking keys, and gives them to every member
 certificates.py      client certificates and their revocations
 log.py               the member's audit log; `log_files.py` is its format
 """

@@ -53,11 +53,11 @@ def adoption(
 ) -> StoreUpdate:
     """Returns the database update that switches this HSM node to the cluster's new CA, the last one in `chain`.
 
-    `records` holds the administrator's records, such as the member list, signed by the new CA. These replace the
-    records that the old CA signed.
+    `records` holds the officer's records, such as the member list, signed by the new CA. These replace the records that
+    the old CA signed.
 
-    The old CA's key may have been stolen, so the update also quarantines suspect local records for the administrator to
-    review. `source` has a peer's records to compare the local ones with. Raises `RecordRefused`.
+    The old CA's key may have been stolen, so the update also withdraws suspect local records, and sets them aside for
+    the officer to review. `source` has a peer's records to compare the local ones with. Raises `RecordRefused`.
     """
     # Verify the new CA's records. A `ROTATION` record is signed by the CA before it, and `chain` has verified those.
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
@@ -97,7 +97,7 @@ def adoption(
             raise RecordRefused("this member has records from a member that the new CA doesn't know")
     else:
         keys = {**after, OFFICER: chain.officer_key}
-        # Store the peer's versions in the same update. Otherwise, quarantining the latest version of a revocation would
+        # Store the peer's versions in the same update. Otherwise, withdrawing the latest version of a revocation would
         # leave no version at all, and give the access back.
         for name, record in source.peer_records.items():
             # New keys follow by replication, because the token must import them first.
@@ -146,7 +146,7 @@ def is_undone(retired: Fact, current: Fact | None) -> bool:
 
 
 def _is_suspect(record: Fact, source: AdoptionSource | None) -> bool:
-    """Whether a replicated record must be quarantined after a CA rotation, as possibly made with a stolen CA key.
+    """Whether a replicated record must be withdrawn after a CA rotation, as possibly made with a stolen CA key.
 
     That is the case if this HSM node missed the rotation, and the peer that later told it of the rotation (`source`)
     doesn't have the same record.
@@ -172,7 +172,7 @@ def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
     """Raises `RecordRefused` unless the peer that reports a CA rotation is still a cluster member under the new CA.
 
-    An HSM node that missed the rotation treats the peer's database as authoritative, and quarantines any local record
+    An HSM node that missed the rotation treats the peer's database as authoritative, and withdraws any local record
     that the peer lacks. Without this check, a removed node could disable any record by pretending not to have it.
     """
     for record in (each for each in records if each.kind is FactKind.MEMBER):

@@ -109,8 +109,8 @@ def is_revoked(certificate: ClientCertificate, lookup: Lookup) -> bool:
 def requested_key(request: bytes) -> bytes:
     """Returns the public key (SubjectPublicKeyInfo, DER) of a PKCS #10 request in DER or PEM.
 
-    The request's subject and extensions are ignored, because the HSM administrator chooses the KMIP client's name.
-    Raises `CertificateRefused`.
+    The request's subject and extensions are ignored, because the officer chooses the KMIP client's name. Raises
+    `CertificateRefused`.
     """
     load = x509.load_pem_x509_csr if b"-----BEGIN" in request else x509.load_der_x509_csr
     try:

@@ -47,9 +47,9 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
     `azs` maps every node of the cluster to its AZ.
     """
     heard = [node for node in azs if node not in unheard]
-    # There are two cases. If this node and the peers that it reaches are all in one AZ, the administrator may have
-    # given that AZ up and removed its nodes, leaving `unheard` as the whole cluster. And if `unheard` spans two AZs,
-    # those nodes can commit among themselves, because a revocation is acknowledged once two AZs have stored it.
+    # There are two cases. If this node and the peers that it reaches are all in one AZ, the officer may have given that
+    # AZ up and removed its nodes, leaving `unheard` as the whole cluster. And if `unheard` spans two AZs, those nodes
+    # can commit among themselves, because a revocation is acknowledged once two AZs have stored it.
     return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
 
 

@@ -64,7 +64,7 @@ class KeyMaterialStore:
         self._present.discard(material)
 
     async def zeroise(self) -> None:
-        """Destroys every key in the HSM's token, including the key that wraps other keys for replication."""
+        """Destroys every key in the HSM's token, including the masking keys."""
         if self.is_zeroised:
             return
         await self._token.zeroise()

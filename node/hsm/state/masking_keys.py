@@ -1,4 +1,4 @@
-"""Distributes new masking keys, under which the cluster wraps other keys for replication, to existing members.
+"""Distributes new masking keys to existing members.
 
 New masking keys are needed when support for crypto users' keys is first turned on, and in a CA rotation. One member
 generates the masking keys and pushes them to each peer, encrypted to a single-use public key from the peer's token.
@@ -33,7 +33,7 @@ _FEATURES: Final = {
 
 
 class MaskingKeys:
-    """Generates and distributes masking keys, under which the cluster's members wrap other keys for replication.
+    """Generates and distributes masking keys.
 
     Methods may raise `HsmRefusal` or `TokenError`.
     """
@@ -47,8 +47,8 @@ class MaskingKeys:
     async def require(self, purpose: Purpose = Purpose.APPLICATIONS) -> None:
         """Checks that this HSM node can hold crypto users' keys of the category `purpose`. Raises `HsmRefusal` if not.
 
-        The cluster's nodes must run a recent enough release, and this node's token must have the masking (key-wrapping)
-        key for that category.
+        The cluster's nodes must run a recent enough release, and this node's token must have the masking key for that
+        category.
         """
         feature, version = _FEATURES[purpose]
         await require_version(self._sharing, self._others, feature, version=version)
@@ -63,8 +63,7 @@ class MaskingKeys:
     async def enable(self) -> Spread:
         """Turns on support for crypto users' keys, by distributing the necessary masking keys to all HSM nodes.
 
-        Masking keys wrap other keys for replication. The masking key for HMAC keys is included only if the nodes'
-        releases support HMAC keys.
+        The masking key for HMAC keys is included only if the nodes' releases support HMAC keys.
         """
         if self._token.masking_generation < self._sharing.chain.generation:
             raise HsmRefusal(HsmCode.NOT_ENABLED, UNFINISHED_TEXT)
@@ -78,7 +77,7 @@ class MaskingKeys:
         return await self.spread(wanted, generators=[self._sharing.me.node, *self._sharing.others()])
 
     async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
-        """Sends this member's masking (key-wrapping) keys to its peers, and returns the peers that still lack any.
+        """Sends this member's masking keys to its peers, and returns the peers that still lack any.
 
         If the keys in `wanted` don't exist yet, one of the members in `generators` is chosen to generate them first.
         All members must pass the same `generators`, so that they make the same choice.
@@ -108,7 +107,7 @@ class MaskingKeys:
     def _obstacle(
         self, missing: set[MaskingKeyId], held: Mapping[NodeId, set[MaskingKeyId]], generators: Collection[NodeId]
     ) -> str:
-        """Returns the reason why this member may not generate the `missing` masking (key-wrapping) keys, or "".
+        """Returns the reason why this member may not generate the `missing` masking keys, or "".
 
         All members need identical keys, so only one of the candidates in `generators` may generate them. `held` maps
         each reachable member to the masking keys that it has.
@@ -147,7 +146,7 @@ class MaskingKeys:
 
 
 def ids_in(state: MaskingState) -> set[MaskingKeyId]:
-    """Returns the ids of the masking (key-wrapping) keys that a member reports having.
+    """Returns the ids of the masking keys that a member reports having.
 
     Older members (link protocol version 2) report only whether crypto users' keys are enabled. For those members, the
     ids are inferred from that flag.

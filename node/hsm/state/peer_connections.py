@@ -4,8 +4,8 @@ Each member connects to every other. It pushes new records immediately, and poll
 missed (anti-entropy), so every update reaches all running members even if messages are lost.
 
 After a start, a member tries to contact all its peers, and serves only once it has caught up from at least one. With
-stale data, the member might accept a locked user or use a deleted key. If all peers are permanently lost, the
-administrator removes them, and the member then serves alone.
+stale data, the member might accept a locked user or use a deleted key. If all peers are permanently lost, the officer
+removes them, and the member then serves alone.
 
 A running member keeps serving after losing contact with its peers. The setting `cut_off_seconds` can limit how long.
 """
@@ -376,8 +376,8 @@ class PeerConnections:
         """Switches this HSM node to the cluster's new CA, after a peer's response has shown that the CA was rotated.
 
         If this node missed the rotation, it went on trusting the old CA, whose key may have been stolen. So any record
-        that this node has and the peer lacks is quarantined for the administrator's review. The node also stops serving
-        until it has caught up. Raises `LinkLost` or `HsmRefusal`.
+        that this node has and the peer lacks is set aside for the officer's review. The node also stops serving until
+        it has caught up. Raises `LinkLost` or `HsmRefusal`.
         """
         sharing, records, source = self._sharing, [*response.rotations, *response.members], None
         try:

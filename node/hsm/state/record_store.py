@@ -12,7 +12,7 @@ A record's *place* is its sequence number in this store. Other members use it as
     2  keys                     material name → `LocalKeyState`. A key with no fact awaits removal from the token
     3  places                   another member's id → the last place read from that member
     4  withheld                 name of a new KMIP object → 0. Hides the object until a second AZ has a copy
-    5  set aside                kind u8 ‖ name → a fact quarantined after a CA rotation (`set_aside.py`)
+    5  set aside                kind u8 ‖ name → a fact set aside after a CA rotation (`set_aside.py`)
 
 `write` runs in a worker thread, one call at a time. `remember` then updates the in-memory copy on the event loop.
 """
@@ -186,11 +186,11 @@ class RecordStore:
     # Writes.
 
     def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
-        """Extends the database transaction `change` to delete the quarantined records that it makes obsolete.
+        """Extends the database transaction `change` to delete the set-aside records that it makes obsolete.
 
-        After a CA rotation, records that may come from an attacker with the old CA's key are quarantined (set aside)
-        for manual review. There is nothing left to review once `change` stores the same record, a newer version of it,
-        or its deletion.
+        After a CA rotation, records that may come from an attacker with the old CA's key are set aside for manual
+        review. There is nothing left to review once `change` stores the same record, a newer version of it, or its
+        deletion.
         """
         if not (change.set_aside or (change.records and self.set_aside)):
             return change

@@ -218,8 +218,8 @@ class ReplicatedState:
         `since` is the old CA's position in the cluster's history of CAs, counting from 0. The result is false if this
         node took no part in that rotation or a later one, since the rotation may then have finished without it.
         """
-        # Each participant switches first to the new CA, and then to new key-wrapping (masking) keys. So a participant
-        # that still uses the old masking keys knows that the rotation hasn't finished.
+        # Each participant switches first to the new CA, and then to new masking keys. So a participant that still uses
+        # the old masking keys knows that the rotation hasn't finished.
         return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
 
     def trusts(self, node: NodeId, ca_id: bytes) -> bool:
@@ -235,10 +235,10 @@ class ReplicatedState:
 
     @property
     def may_create_keys(self) -> bool:
-        """Whether this HSM node may create keys, which depends on whether its key-wrapping keys are still valid.
+        """Whether this HSM node may create keys, which depends on whether its masking keys are still valid.
 
-        New keys are replicated under the key-wrapping (masking) keys. Rotating the cluster's CA also replaces the
-        masking keys, in case they were stolen. The old ones may wrap new keys only until the rotation has finished.
+        New keys are replicated under the masking keys. Rotating the cluster's CA also replaces the masking keys, in
+        case they were stolen. The old ones may wrap new keys only until the rotation has finished.
         """
         generation = self.chain.generation
         return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
@@ -283,10 +283,10 @@ class ReplicatedState:
         self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)
 
     async def use_masking_generation(self, generation: int) -> Fact:
-        """Selects the version of the key-wrapping (masking) keys under which this HSM node wraps new keys.
+        """Selects the generation of the masking keys under which this HSM node wraps new keys.
 
-        `generation` is the version number, which rises with each CA rotation. The node never goes back to an earlier
-        version. Returns a signed record of the version in use, for the caller to send to the other nodes.
+        The node never goes back to an earlier generation. Returns a signed record of the one in use, for the caller to
+        send to the other nodes.
         """
         record = self.sign(FactKind.MASKING_GENERATION, RECORD_NAME, version=generation)
         known = self.store.get(record.kind, record.name)
@@ -396,7 +396,7 @@ class ReplicatedState:
         return checked
 
     def key_of(self, origin: str) -> bytes | None:
-        """Returns the public key of a record's signer (an HSM node or the administrator), or None if it is unknown."""
+        """Returns the public key of a record's signer (an HSM node or the officer), or None if it is unknown."""
         if origin == OFFICER:
             return self.chain.officer_key
         known = self.store.get(FactKind.MEMBER, origin.encode())

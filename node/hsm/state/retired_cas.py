@@ -1,7 +1,7 @@
 """Decides which client certificates from retired CAs a member still accepts.
 
 The TLS layer trusts every CA that the cluster has ever had, so this check must precede each request. An attacker with a
-retired CA's key could issue new certificates. So a certificate from a retired CA is accepted only if the administrator
+retired CA's key could issue new certificates. So a certificate from a retired CA is accepted only if the officer
 confirmed it during the CA rotation.
 """
 
@@ -36,8 +36,8 @@ def check_issuer(certificate: bytes, state: ReplicatedState, *, now_s: int) -> N
     """Checks that the CA which issued a client's certificate is still acceptable. Raises `HsmRefusal` if not.
 
     TLS must have verified the certificate already. The current CA is accepted, and an unknown CA is rejected. A retired
-    CA is accepted only for clients that the administrator confirmed during the CA rotation, and only until any deadline
-    for renewing their certificates.
+    CA is accepted only for clients that the officer confirmed during the CA rotation, and only until any deadline for
+    renewing their certificates.
     """
     chain = state.chain
     issuer = chain.issuer_of(certificate)

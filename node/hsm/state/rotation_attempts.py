@@ -1,6 +1,6 @@
 """Keeps nodes from joining an HSM cluster during a rotation of its CA, and keeps two rotations from overlapping.
 
-A rotation replaces the member list with one that the administrator confirmed in advance. A node that joined after the
+A rotation replaces the member list with one that the officer confirmed in advance. A node that joined after the
 confirmation would be dropped from the cluster.
 
 Rotations therefore use two-phase commit. In the first phase, every participating member stores a `ROTATION_ATTEMPT`

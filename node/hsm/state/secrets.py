@@ -29,7 +29,7 @@ LOCK_NAME: Final = "lock"
 
 
 class TokenPins(Struct, frozen=True, array_like=True):
-    """The PINs of a PKCS #11 token that the HSM cluster's administrator has initialised."""
+    """The PINs of a PKCS #11 token that the officer has initialised."""
 
     officer: bytes
     """The PIN of the token's security officer (SO)."""

@@ -1,11 +1,11 @@
-"""Manages the updates that an HSM node has quarantined (set aside) after a rotation of the cluster's CA.
+"""Manages the updates that an HSM node has set aside after a rotation of the cluster's CA.
 
 A node sets an update aside if it accepted the update under the old CA, and its peers don't have it. An attacker with
 the old CA's key may have made that update. But it may also be a genuine, acknowledged write, whose only other copy was
 on a node that has since been removed.
 
-Keys that were set aside are therefore neither served nor destroyed until the administrator decides. Other updates are
-undone, and listed so that the administrator can repeat them.
+Keys that were set aside are therefore neither served nor destroyed until the officer decides. Other updates are undone,
+and listed so that the officer can repeat them.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -47,11 +47,10 @@ _UPDATES: Final = {
 
 
 def undecided_updates(state: ReplicatedState) -> list[str]:
-    """Returns a report of this HSM node's quarantined updates for the administrator, one line for each.
+    """Returns a report of the updates that this HSM node has set aside, one line for each.
 
-    When the cluster's CA is replaced, a node quarantines the updates that an attacker with the old CA's key could have
-    made. The report lists membership changes first, then new keys, then everything else. The administrator must decide
-    whether to keep the keys. The other updates have been rolled back, and their lines begin with "undone:".
+    The report lists membership changes first, then new keys, then everything else. The officer must decide whether to
+    keep the keys. The other updates have been rolled back, and their lines begin with "undone:".
     """
 
     def lookup(kind: FactKind, name: bytes) -> Fact | None:
@@ -95,16 +94,15 @@ def _undone_member_records(state: ReplicatedState) -> list[Fact]:
 
 
 async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
-    """Keeps or destroys, as the administrator has decided, the keys that this HSM node quarantined after a CA rotation.
+    """Keeps or destroys, as the officer has decided, the keys that this HSM node set aside after a CA rotation.
 
-    The keys were quarantined because an attacker with the old CA's key could have created them. Quarantined updates to
-    existing keys and to users are discarded in either case.
+    Set-aside updates to existing keys and to users are discarded in either case.
 
     Call this only once the node has caught up with its peers. Raises `HsmRefusal` if a key can't be stored at the
     moment, or `TokenError`.
     """
-    # Nodes that the rotation left off the member list may still be serving. Keep their membership records in
-    # quarantine, so that `undecided_updates` goes on reporting them to the administrator.
+    # Nodes that the rotation left off the member list may still be serving. Keep their membership records set aside, so
+    # that `undecided_updates` goes on reporting them to the officer.
     unlisted = unlisted_members(state)
     settled = [name for name, record in state.store.set_aside.items() if record not in unlisted]
     if keep:
@@ -183,7 +181,7 @@ def _describe_membership(record: Fact, state: ReplicatedState) -> str:
 
 
 def describe_update(record: Fact) -> str:
-    """Describes an update that the HSM cluster has lost, so that the administrator can repeat it.
+    """Describes an update that the HSM cluster has lost, so that the officer can repeat it.
 
     For example, a CA rotation undoes updates that could have been forged with the old CA's key.
 

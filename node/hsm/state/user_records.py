@@ -16,7 +16,7 @@ from keycluster.node.hsm.state.restriction_records import Permission
 from keycluster.node.hsm_protocol.facts import content_of
 
 NO_EPOCH: Final = 0
-"""The password version (epoch) of a user whose concurrent password resets conflict. No session is valid for it."""
+"""The password epoch of a user whose concurrent password resets conflict. No session is valid for it."""
 
 U = TypeVar("U", bound=UserFact)
 

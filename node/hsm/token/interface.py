@@ -51,7 +51,7 @@ class TokenKind(StrEnum):
 
 
 class TokenError(Exception):
-    """A token operation failed. The message is one line for the administrator and contains no secrets."""
+    """A token operation failed. The message is one line for the officer and contains no secrets."""
 
 
 class TokenFailed(TokenError):
@@ -117,7 +117,7 @@ class KeyOperation(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class TokenStatus:
-    """The status of an HSM node's token (its key storage), as reported to the cluster's administrator."""
+    """The status of an HSM node's token, as reported to the officer."""
 
     kind: TokenKind
     label: str
@@ -163,25 +163,25 @@ class Token(Protocol):
     async def has_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> bool: ...
 
     async def masking_keys(self) -> set[MaskingKeyId]:
-        """Lists the token's masking keys, which wrap other keys for replication. Slower than `has_masking_key`."""
+        """Lists the token's masking keys. Slower than `has_masking_key`."""
         ...
 
     async def make_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> None:
-        """Generates a masking key, which wraps other keys for replication, unless the token has one with this id.
+        """Generates a masking key, unless the token has one with this id.
 
         Call it on one cluster member only. The others must import that member's key.
         """
         ...
 
     async def has_unrestricted_masking_key(self) -> bool:
-        """Whether the token has a masking (key-wrapping) key that isn't limited to the key wrap mechanism.
+        """Whether the token has a masking key that isn't limited to the key wrap mechanism.
 
         Release 0.2.0 created such keys. To add the limit, import the key again with `take_masking_key`.
         """
         ...
 
     async def make_transport_key(self) -> bytes:
-        """Generates a single-use key pair for receiving the cluster's masking (key-wrapping) keys from another token.
+        """Generates a single-use key pair for receiving the cluster's masking keys from another token.
 
         Returns the public key, and destroys any earlier, unused pair. The pair exists only in memory, so the caller
         must generate a new one if the token's process exits.
@@ -212,7 +212,7 @@ class Token(Protocol):
         """Exports the masking keys, which wrap all replicated keys, for a backup (see `recovery.py`).
 
         They are wrapped under `recovery_key`, an RSA-3072 public key (SubjectPublicKeyInfo, DER). The caller must have
-        verified that the cluster's administrator signed `recovery_key`. Raises `KeyNotAccepted`.
+        verified that the officer signed `recovery_key`. Raises `KeyNotAccepted`.
         """
         ...
 
@@ -267,8 +267,8 @@ class Token(Protocol):
     async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
         """Converts a key that a user has wrapped for import to the form in which the cluster replicates keys.
 
-        The token unwraps the user's key with the private half of `import_key`, and rewraps the key under a cluster-wide
-        wrapping (masking) key. Nothing is stored.
+        The token unwraps the user's key with the private half of `import_key`, and rewraps the key under a masking key.
+        Nothing is stored.
 
         Raises `KeyNotAccepted` if the key can't be unwrapped, or doesn't match `key_type` and `public_key`.
         """

@@ -19,7 +19,7 @@ MAGIC: Final = b"KCHSMK\x00\x02"
 
 
 class Purpose(StrEnum):
-    """A category of keys. Each category has its own wrapping (masking) key for replication between HSM nodes.
+    """A category of keys. Each category has its own masking key for replication between HSM nodes.
 
     `KEY_STORES` covers the keys of KMS custom key stores. `HMAC` covers crypto users' HMAC keys, and `APPLICATIONS`
     their other keys. In a PKCS #11 token, `APPLICATIONS` has three masking keys: one each for RSA, EC and AES keys.
@@ -56,7 +56,7 @@ PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
 
 
 def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
-    """Returns the ids of the key-wrapping (masking) keys that replace those in `held` at CA rotation `generation`.
+    """Returns the ids of the masking keys that replace those in `held` at CA rotation `generation`.
 
     An id consists of a rotation number and a purpose, such as wrapping HMAC keys. The result has the same purposes as
     `held`, each with the new number.
@@ -65,7 +65,7 @@ def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingK
 
 
 def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:
-    """Serialises a set of masking (key-wrapping) keys, in plaintext or wrapped, as one byte string.
+    """Serialises a set of masking keys, in plaintext or wrapped, as one byte string.
 
     The older format of release 0.3.0 is used whenever it can represent all the keys, so that older nodes can read the
     result.

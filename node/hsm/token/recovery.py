@@ -1,8 +1,7 @@
-"""Encrypts an HSM cluster's key-wrapping (masking) keys for a backup, and decrypts them for a restore.
+"""Encrypts an HSM cluster's masking keys for a backup, and decrypts them for a restore.
 
-Each masking key is encrypted with RSA-OAEP under the cluster's backup key, called the *recovery key*. `masking.py`
-serialises the results. PKCS #11 tokens use the same format to send masking keys to each other, and software tokens use
-it only for backups.
+Each masking key is encrypted with RSA-OAEP under the recovery key. `masking.py` serialises the results. PKCS #11 tokens
+use the same format to send masking keys to each other, and software tokens use it only for backups.
 
 The hash is SHA-1, the only one that SoftHSM supports. That is safe, because OAEP doesn't rely on collision resistance.
 """
@@ -39,7 +38,7 @@ def wrap_each(masking_keys: Mapping[Slot, bytes], to: rsa.RSAPublicKey, names: t
 
 
 def unwrap_each(wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenKind) -> dict[Slot, bytes]:
-    """Decrypts the masking (key-wrapping) keys in a backup with the private recovery key.
+    """Decrypts the masking keys in a backup with the private recovery key.
 
     `wrapped` comes from `Token.back_up_masking_keys`. Raises `KeyNotAccepted`.
     """
@@ -53,7 +52,7 @@ def unwrap_each(wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenK
 def rewrap_masking_keys(
     wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenKind, transport_key: bytes, entropy: Entropy
 ) -> bytes:
-    """Decrypts a backup's masking (key-wrapping) keys, and wraps them under a new token's public `transport_key`.
+    """Decrypts a backup's masking keys, and wraps them under a new token's public `transport_key`.
 
     `wrapped` comes from `Token.back_up_masking_keys`, and the result is for `Token.take_masking_key`.
 

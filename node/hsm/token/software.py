@@ -3,7 +3,7 @@
 It is meant for simulations and for machines without a PKCS #11 module. The guarantees of `interface.py` hold only while
 the process is trusted: root on the machine can read the keys.
 
-    token.sealed              the masking keys, which wrap the other keys for replication
+    token.sealed              the masking keys
     keys/<name>               a custom key store's AES key
     application-keys/<name>   a crypto user's key
 
@@ -71,7 +71,7 @@ _APPLICATION_KEYS: Final = "application-keys"
 
 
 class _Content(Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The contents of the software token's encrypted file `token.sealed`, which holds its key-wrapping keys."""
+    """The contents of the software token's encrypted file `token.sealed`, which holds its masking keys."""
 
     masking_key: bytes = b""
     application_masking_key: bytes = b""
@@ -309,7 +309,7 @@ class SoftwareToken:
         return key
 
     def _unwrapping_keys(self, purpose: Purpose) -> list[bytes]:
-        """Returns the current and all earlier masking (key-wrapping) keys for this purpose, newest first.
+        """Returns the current and all earlier masking keys for this purpose, newest first.
 
         Raises `TokenFailed` if there is none.
         """

@@ -1,4 +1,4 @@
-"""Stores crypto users' keys (application keys) for the software token, caches them, and uses them in threads.
+"""Stores application keys for the software token, caches them, and uses them in threads.
 
 For replication, a key is *masked*: its type and material are wrapped under a key that all the cluster's tokens share,
 using AES key wrap with padding (RFC 5649).
@@ -54,9 +54,9 @@ _key_file: msgspec.msgpack.Decoder[_KeyFile] = msgspec.msgpack.Decoder(_KeyFile)
 
 
 class SoftwareApplicationKeys:
-    """The part of `SoftwareToken` that stores and uses crypto users' keys (application keys).
+    """The part of `SoftwareToken` that stores and uses application keys.
 
-    `SoftwareToken` itself holds the masking key, which wraps these keys for replication.
+    `SoftwareToken` itself holds the masking key for these keys.
     """
 
     def __init__(self, folder: Path, files: SealedFiles, *, entropy: Entropy, keys_max: int) -> None:
@@ -213,7 +213,7 @@ def _mask(key_type: KeyType, material: bytes, masking_key: bytes) -> MaskedKey:
 
 
 def unwrap_with_any(unwrap: Callable[[bytes, bytes], bytes], masking_keys: Sequence[bytes], wrapped: bytes) -> bytes:
-    """Unwraps a replicated key by trying each of the cluster's wrapping keys, `masking_keys`.
+    """Unwraps a replicated key by trying each of `masking_keys`.
 
     Trying a wrong key is safe, because key wrap is authenticated. Raises `KeyNotAccepted` if none works.
     """

@@ -1,4 +1,4 @@
-"""Generates, imports, stores and deletes crypto users' keys (application keys), in a PKCS #11 worker process.
+"""Generates, imports, stores and deletes application keys, in a PKCS #11 worker process.
 
 For replication, a key is *masked*: wrapped under a key that all the cluster's tokens share. A private key is wrapped as
 PKCS #8, with AES key wrap with padding (RFC 5649). A secret key is wrapped with AES key wrap (RFC 3394), and followed
@@ -186,7 +186,7 @@ class ApplicationKeyAdmin:
         return []
 
     def _masking_key_of(self, masked: MaskedKey) -> int:
-        """Returns the handle of the masking (key-wrapping) key under which `masked` was wrapped.
+        """Returns the handle of the masking key under which `masked` was wrapped.
 
         Raises `KeyNotAccepted` if no masking key can unwrap `masked`, or `TokenFailed` if the token has no masking key
         to try.

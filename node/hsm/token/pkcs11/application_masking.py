@@ -32,7 +32,7 @@ def masking_key_label(family: Family, generation: int = 0) -> str:
 
 
 class ApplicationMaskingKeys:
-    """Finds, verifies and stores the masking keys, which wrap crypto users' keys for replication.
+    """Finds, verifies and stores the masking keys for crypto users' keys.
 
     One `MaskingKeyId` can identify a set of masking keys, with one key per key family (such as RSA or EC). An
     incomplete set is neither used nor replicated.
@@ -50,7 +50,7 @@ class ApplicationMaskingKeys:
         return application_templates.masking_key(family, self.wrapping(family))
 
     def complete_set(self, id_: MaskingKeyId) -> Mapping[Family, int]:
-        """Returns the handle of the masking (key-wrapping) key for each key family, such as RSA, that `id_` covers.
+        """Returns the handle of the masking key for each key family, such as RSA, that `id_` covers.
 
         Returns an empty mapping if the token lacks any of them.
         """
@@ -74,7 +74,7 @@ class ApplicationMaskingKeys:
         return keys[family]
 
     def newest_first(self, family: Family) -> Iterator[int]:
-        """Yields the handles of the masking (key-wrapping) keys for one key family, such as RSA, newest first.
+        """Yields the handles of the masking keys for one key family, such as RSA, newest first.
 
         Several worker processes share the token, and one of them stores new masking keys. In the other workers, the
         result may lack a newly stored key.
@@ -96,7 +96,7 @@ class ApplicationMaskingKeys:
         return None
 
     def take_all(self, id_: MaskingKeyId, unwraps: Mapping[Family, Unwrap]) -> None:
-        """Imports another member's masking (key-wrapping) keys with this id, one for each key family in `unwraps`.
+        """Imports another member's masking keys with this id, one for each key family in `unwraps`.
 
         The token may already hold a different key for one of the families. If the token's set for this id is
         incomplete, as after a crash, the existing key is replaced. If the set is complete, `KeyNotAccepted` is raised.
@@ -111,7 +111,7 @@ class ApplicationMaskingKeys:
             self.store(family, id_.generation, unwrap)
 
     def store(self, family: Family, generation: int, unwrap: Unwrap) -> None:
-        """Stores the masking (key-wrapping) key for one key family and one rotation (`generation`).
+        """Stores the masking key for one key family and one rotation (`generation`).
 
         It replaces any existing key of that family and generation. Raises `KeyNotAccepted`.
         """
@@ -125,7 +125,7 @@ class ApplicationMaskingKeys:
         self._token.look()
 
     def is_protected(self, family: Family, key: int) -> bool:
-        """Tests whether the token enforces the restrictions on a masking key, which wraps other keys for replication.
+        """Tests whether the token enforces the restrictions on a masking key.
 
         The masking key must have the expected PKCS #11 attributes, and the token must refuse two operations: unwrapping
         another key into a readable object, and wrapping the masking key under itself.

@@ -69,7 +69,7 @@ WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES
 
 
 class _MaskingKey(NamedTuple):
-    """A masking key, which wraps the tenant's AES keys for replication, together with its check value.
+    """A masking key for the tenant's AES keys, together with its check value.
 
     The check value is a test key that is wrapped under the masking key.
     """
@@ -109,7 +109,7 @@ class KeyAdmin:
         return [b""] if self._unrestricted_masking_keys() else []
 
     def _unrestricted_masking_keys(self) -> list[int]:
-        """Finds copies of the cluster's original masking (key-wrapping) key that lack CKA_ALLOWED_MECHANISMS.
+        """Finds copies of the cluster's original masking key that lack CKA_ALLOWED_MECHANISMS.
 
         Returns their handles. Release 0.2.0 stored the key without that attribute. The attribute is checked only if the
         PKCS #11 module supports it.
@@ -133,7 +133,7 @@ class KeyAdmin:
 
     @contextmanager
     def _new_masking_key(self) -> Iterator[Unwrap]:
-        """Generates a masking (key-wrapping) key in wrapped form, and yields a function that unwraps the new key.
+        """Generates a masking key in wrapped form, and yields a function that unwraps the new key.
 
         All other HSM nodes receive the key by unwrapping. The generating node does the same, so that the key has
         identical attributes in every token.
@@ -194,7 +194,7 @@ class KeyAdmin:
         return []
 
     def _take_masking_key(self, generation: int, unwrap: Unwrap) -> None:
-        """Stores a masking (key-wrapping) key in the token, by calling `unwrap` twice.
+        """Stores a masking key in the token, by calling `unwrap` twice.
 
         The masking key's CKA_ID must contain a check value, which is a test key wrapped under the masking key. The
         first call creates a temporary copy of the masking key to compute that check value. The second call creates the
@@ -220,7 +220,7 @@ class KeyAdmin:
             self._token.forget(label)
 
     def _masking_template(self) -> Template:
-        """Returns the PKCS #11 template for a masking key, which wraps other keys for replication.
+        """Returns the PKCS #11 template for a masking key.
 
         It allows only AES key wrap, if the module supports CKA_ALLOWED_MECHANISMS.
         """
@@ -242,7 +242,7 @@ class KeyAdmin:
             raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
 
     def _ignores_attributes(self, key: int, witness: bytes) -> bool:
-        """Whether the token fails to enforce the PKCS #11 attributes that protect `key`, a masking (key-wrapping) key.
+        """Whether the token fails to enforce the PKCS #11 attributes that protect `key`, a masking key.
 
         It tries two operations that must fail: unwrapping the test key `witness` as a readable key, and wrapping `key`
         under a key that isn't marked as trusted.

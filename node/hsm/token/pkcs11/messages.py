@@ -193,19 +193,19 @@ class RandomBytes(Call, frozen=True):
 
 
 class HasMaskingKey(Call, frozen=True):
-    """Asks whether the token has the masking (key-wrapping) key `id_`. The response is empty if it doesn't."""
+    """Asks whether the token has the masking key `id_`. The response is empty if it doesn't."""
 
     id_: MaskingKeyId = FIRST_MASKING_KEY
 
 
 class ListMaskingKeys(Call, frozen=True):
-    """Lists the token's masking keys, which wrap keys for replication, each as a `MaskingKeyId` in msgpack."""
+    """Lists the token's masking keys, each as a `MaskingKeyId` in msgpack."""
 
     seconds: ClassVar[float] = 120.0
 
 
 class HasUnrestrictedMaskingKey(Call, frozen=True):
-    """Asks whether the token has a masking (key-wrapping) key that isn't limited by CKA_ALLOWED_MECHANISMS.
+    """Asks whether the token has a masking key that isn't limited by CKA_ALLOWED_MECHANISMS.
 
     An empty response means no.
     """
@@ -218,7 +218,7 @@ class MakeMaskingKey(Call, frozen=True):
 
 
 class MakeTransportKey(Call, frozen=True):
-    """Generates the RSA key pair with which the token receives the cluster's wrapping keys, and returns its modulus.
+    """Generates the RSA key pair with which the token receives the cluster's masking keys, and returns its modulus.
 
     Takes half a minute on slow hardware.
     """
@@ -227,7 +227,7 @@ class MakeTransportKey(Call, frozen=True):
 
 
 class WrapMaskingKey(Call, frozen=True):
-    """A request to export the token's key-wrapping (masking) keys, for another HSM node or for a backup.
+    """A request to export the token's masking keys, for another HSM node or for a backup.
 
     The response has each masking key encrypted under the RSA public key with this `modulus`.
 
@@ -293,7 +293,7 @@ class GetImportKey(ApplicationKeyCall, frozen=True):
 
 
 class MaskImportedKey(ApplicationKeyCall, frozen=True):
-    """A request to rewrap a user's imported key under the cluster's key-wrapping (masking) key, for replication.
+    """A request to rewrap a user's imported key under the cluster's masking key, for replication.
 
     Returns the wrapped key and its public key. The call may be queued behind the generation of RSA keys.
     """

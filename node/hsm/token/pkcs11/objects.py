@@ -1,7 +1,7 @@
 """A session with a PKCS #11 token, and the check that a key in the token was stored by this HSM node.
 
-Anyone with the user PIN can add objects to the token. They could pass off a key that they know as the cluster's
-key-wrapping key, or as a custom key store's key. So the CKA_ID of each of the node's keys has two parts:
+Anyone with the user PIN can add objects to the token. They could pass off a key that they know as the cluster's masking
+key, or as a custom key store's key. So the CKA_ID of each of the node's keys has two parts:
 
     proof (28 bytes)   a nonce and the GCM tag of an empty message under the key. Nobody can craft a key to match it
     mark (16 bytes)    an HMAC of the key's name and the proof, under a secret that only the node has
@@ -167,7 +167,7 @@ class OpenToken:
         return self._found.get(label, [])
 
     def generations(self, label: str) -> list[int]:
-        """Returns the generation numbers of the cached masking (key-wrapping) keys with this label, newest first.
+        """Returns the generation numbers of the cached masking keys with this label, newest first.
 
         The original key is generation 0, and is labelled `label`. The key from the Nth rotation is labelled `label/N`.
         """

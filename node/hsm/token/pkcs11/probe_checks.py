@@ -301,7 +301,7 @@ class Checks:
         return self._module.generate_key(self._token.session, _plain(template, *guards))
 
     def _masking_key(self, template: Template) -> int:
-        """Creates a test key with these attributes, to stand in for the cluster's masking (key-wrapping) key.
+        """Creates a test key with these attributes, to stand in for the cluster's masking key.
 
         It is created by unwrapping, like the real one, or generated if the module refuses that.
         """

@@ -1,7 +1,7 @@
 """The PKCS #11 attributes that keep keys secret (security.md, 15).
 
 Anyone with the token's user PIN can call any function with any key visible to the user. With these attributes, no such
-call reveals a custom key store's key, or a masking key, which wraps other keys for replication:
+call reveals a custom key store's key or a masking key:
 
 - A key that unwraps can't also decrypt; otherwise wrapped keys could be decrypted like any other ciphertext.
 - A key's attributes can't be modified, and the key can't be copied with different ones.

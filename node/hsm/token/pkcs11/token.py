@@ -159,8 +159,8 @@ class Pkcs11Token:
 
         The token must already be initialised, by `make_token` or by the vendor's tools.
 
-        `is_borrowed` means that the HSM cluster's administrator initialised the token and may keep other objects in it,
-        which `zeroise` preserves.
+        `is_borrowed` means that the officer initialised the token and may keep other objects in it, which `zeroise`
+        preserves.
         """
         self.masking_generation = 0
         self._is_borrowed = is_borrowed
