@@ -401,17 +401,32 @@ def officers_at_work(site: Site, names: str):
             watching.result()
 
 
+def protect_custody(site: Site) -> None:
+    """Takes the steps of custody.md in the page's order, including the one that is only in its prose."""
+    desk = site.desk
+    for text in PAGES["custody"].split("\n## ")[1:]:
+        if text.startswith("Create a key for daily work"):
+            with section("custody", "Create a key for daily work") as step:
+                assert "set a quorum" in step(desk)
+        elif text.startswith("Set a quorum"):
+            with section("custody", "Set a quorum") as step:
+                step(desk, PASSPHRASE, NAME="a")
+                for name in "bcde":
+                    step.again(desk, PASSPHRASE, NAME=name)
+                assert site.access_key_id("payments.json") in step(desk)
+        if re.search(r"`KEYCLUSTER_ENDPOINTS`\s+to\s+`daily.json`", text):
+            desk.run("mkdir offline; mv region.json offline")
+            desk.environment["KEYCLUSTER_ENDPOINTS"] = "/root/daily.json"
+
+
 def test_under_a_quorum(site: Site) -> None:
     """A restore, the replacement of a machine and a stolen key need only the officers' approvals."""
     desk = site.desk
-    with section("custody", "Create a key for daily work") as step:
-        assert "set a quorum" in step(desk)
     with officers_at_work(site, "ab") as approved:
-        with section("custody", "Set a quorum") as step:
-            step(desk, PASSPHRASE, NAME="a")
-            for name in "bcde":
-                step.again(desk, PASSPHRASE, NAME=name)
-            assert site.access_key_id("payments.json") in step(desk)
+        protect_custody(site)
+        assert "has the scope daily" in desk.run("! keycluster node create-token --az room-c")
+        desk.run("mv offline/region.json .")
+        desk.environment["KEYCLUSTER_ENDPOINTS"] = "/root/region.json"
         assert "needs approval by 2 of a, b, c" in desk.run("! keycluster node create-token --az room-c")
         site.variables["KEYCLUSTER_APPROVALS"] = desk.environment["KEYCLUSTER_APPROVALS"] = "/root/approvals"
         site.until_fit()
