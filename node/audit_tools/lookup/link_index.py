@@ -4,7 +4,7 @@ import math
 from array import array
 from collections.abc import Iterator
 from datetime import date
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Final
 
 from keycluster.node.audit_tools.lookup.paging import FILE_WORK, LISTING_WORK
@@ -19,7 +19,7 @@ from keycluster.node.audit_tools.reading.summaries import DAYS_AHEAD, Summary, S
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
 from keycluster.node.audit_tools.reading.trail_days import TrailDays
 
-LISTING_KEPT_S: Final = 600
+LISTING_KEPT_S: Final = 3_600
 """Listing years of files takes longer than all the rest of a search. No node adds a record to a day that all nodes have
 delivered, so such a day is listed again only after this time, for files that an operator has copied into it."""
 ACCOUNT_BYTES_MAX: Final = 64 << 20
@@ -59,11 +59,13 @@ class LinkIndex:
         Yields the work of each step, in bytes. It may be abandoned and called again. All nodes have delivered their
         records from before `delivered_until`.
         """
+        # A search without summaries is for an investigation, so it doesn't rely on an earlier listing either.
+        first_undelivered = moment_of(int(delivered_until)).date() if self._uses_summaries else date.min
         while not self._is_complete(asked_at, now):
             if (work := next(self._pass, None)) is not None:
                 yield work
             elif not self._is_complete(asked_at, now):
-                self._pass = self._new_pass(files, now, moment_of(int(delivered_until)).date())
+                self._pass = self._new_pass(files, now, first_undelivered)
 
     def _is_complete(self, asked_at: float, now: float) -> bool:
         return min(asked_at, now) <= self._complete_at <= now  # The region's time may have been corrected.
@@ -75,15 +77,19 @@ class LinkIndex:
         listed = takewhile(lambda pair: pair[0] >= self.links.since, trail.by_day(sorted(due, reverse=True)))
         reader = SummaryReader(self._sections, UnreadableFiles(), uses_stored=self._uses_summaries)
 
-        for some in batched(listed, DAYS_AHEAD):
-            unread = {day: self._unread(files.account, day, of_day) for day, of_day in some}
+        while True:
+            unread = {}
+            for day, of_day in islice(listed, DAYS_AHEAD):
+                unread[day] = self._unread(files.account, day, of_day)
+                yield LISTING_WORK  # A page must be able to end here, because a slow store takes seconds for them all.
+            if not unread:
+                break
             for day, new in zip(unread, reader.look_ahead(unread.values()), strict=True):
                 failures = len(self.unreadable.reasons)
                 yield from self._read_new(reader, new, self._read[day])
                 # A node that doesn't know the time delivers to 1970, so no day before `DATED` is ever finished.
                 if DATED.date() <= day < first_undelivered and len(self.unreadable.reasons) == failures:
                     self._listed_at[day] = now
-                yield LISTING_WORK
         self._complete_at = now
 
     def _unread(self, account: str, day: date, files: list[TrailFile]) -> list[TrailFile]:
