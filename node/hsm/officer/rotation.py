@@ -141,6 +141,7 @@ def _choose_participants(
 ) -> tuple[list[HsmMember], list[HsmMember]]:
     """Returns the remaining members that will take part in the rotation, coordinator first, and those that won't."""
     kept = [member for member in officer.members if member.node not in remove]
+    # A member that has set updates aside has the current CA and masking keys. It only awaits the officer's decision.
     healthy = {node for node, status in statuses.items() if status.trouble in ("", SET_ASIDE_TEXT)}
     serving = [member for member in kept if member.node in healthy]
     if not serving and (unconfirmed := sorted(healthy & officer.unconfirmed.keys())):
@@ -412,6 +413,7 @@ async def continue_rotation(
         if len(behind) < fewest_behind:  # Only time without progress counts against `patience_s`.
             fewest_behind, until = len(behind), trio.current_time() + patience_s
         living = {member.node for member in officer.members}
+        # If all participants have been removed, the others take their place. An empty set would count as complete.
         present = living & {*tenant.chain.rotations[-1].present} or living
         # While a participant is silent, the others can't switch to the new masking keys. They still get one round,
         # which gives them their certificates.
@@ -426,7 +428,8 @@ async def continue_rotation(
                 progress(f"distributing the certificate and masking keys: {member.node}")
             reasons[member.node] = await _continue_at(officer, member, states.received[member.node], environment)
 
-    waiting = {node: reasons[node] or "it doesn't use the new masking keys yet" for node in behind} | states.missing
+    # A member that first responded just now has had no round, and so has no reason.
+    waiting = {node: reasons.get(node) or "it doesn't use the new masking keys yet" for node in behind} | states.missing
     waiting_azs = {member.node: member.az for member in officer.members if member.node in waiting}
     # A participant creates keys under the retired masking keys until it has switched, so none may be waiting. The
     # others may lag only within one AZ, as when the rotation began.

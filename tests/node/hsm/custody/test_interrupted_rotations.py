@@ -141,6 +141,24 @@ async def test_a_member_that_has_missed_a_removal_distributes_no_masking_keys(tm
 
 
 @pytest.mark.virtual_time
+async def test_a_member_that_first_responds_in_the_last_round_is_reported_as_waiting(tmp_path, monkeypatch):
+    async def start_the_third(*arguments):
+        await hsm.start(2)
+        return await continue_at(*arguments)
+
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        async with hsm.link(0):
+            officer = await begin(hsm)
+        await hsm.until(lambda: all(node.sharing.chain.generation for node in hsm.running.values()))
+        await hsm.stop(1)
+        await hsm.stop(2)
+        continue_at = rotation._continue_at
+        monkeypatch.setattr(rotation, "_continue_at", start_the_third)
+        progress = await continue_rotation(officer, environment=hsm.environment)
+        assert (progress.is_complete, list(progress.waiting)) == (False, ["hsm-a", "hsm-b", "hsm-c"])
+
+
+@pytest.mark.virtual_time
 async def test_concurrent_attempts_never_split_the_cluster(tmp_path):
     async def attempt(members):
         officer = Officer(retired, members, environment=hsm.environment)
