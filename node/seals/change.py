@@ -116,6 +116,7 @@ def change_seal(
         return ask_new()
 
     # A reboot loses a configuration on tmpfs. The old one may then return, so its seals must keep their slots.
+    # Unlike in `change_running`, seals' files may be on tmpfs: the `--sync` before a start must drop the old slots.
     volatile = config_file if new_text is not None and is_volatile(config_file, data=config.data) else None
     new = _new_seal(config, wanted, passphrase, kept=kept, volatile=volatile, disk=disk, entropy=entropy)
     if isinstance(new, tuple):

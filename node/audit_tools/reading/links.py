@@ -93,6 +93,7 @@ class ExtendedQuery:
     def check_reach(self, *, accounts: Collection[str], regions: Collection[str]) -> None:
         """Reports a caller, resource or key whose records are in a trail that isn't searched, or don't name it."""
         caller = caller_named(self.query.caller) if self.query.caller else CallerFilter()
+        # A resource owner's copy of another account's call has that account's id, but not the principal's name.
         if caller.principals and caller.account and caller.account not in accounts:
             self.omissions.append(
                 f"Calls by this principal are missing: only the trail of account {caller.account} has its name. Search "
@@ -101,6 +102,8 @@ class ExtendedQuery:
         is_named = any(name.startswith(("user/", "assumed-role/")) for name in caller.principals)
         if is_named and not caller.account and not self.is_caller_known:
             self.omissions.append(UNKNOWN_CALLER_TEXT)
+
+        # A mistyped name and a caller who did nothing both give an empty result, which must not read as an all-clear.
         is_subject = any(name.startswith("web-identity/") for name in caller.principals)
         if (is_subject or (is_named and caller.account in accounts)) and not self.is_caller_known:
             self.notes.append(UNSEEN_CALLER_TEXT)
@@ -109,6 +112,8 @@ class ExtendedQuery:
         may_deactivate = not self.query.operation or "DeactivateAccessKey" in operations_named(self.query.operation)
         if may_deactivate and self.query.resource and resource_named(self.query.resource).type in (USER, ACCESS_KEY):
             self.notes.append(OPERATORS_TEXT)
+
+        # Each region records only the calls that it has served.
         region = key.region.lower() if (key := Arn.parse(self.query.key)) else ""
         if region and region not in regions:
             self.omissions.append(f"Calls with this key are missing: they are in the trail of region {region}.")
