@@ -4,6 +4,7 @@ Three years have a million files. Listing them all first would take minutes, and
 """
 
 import heapq
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import date
@@ -17,6 +18,8 @@ from keycluster.node.audit_tools.reading.sources import RECORDS, Source, Span, s
 
 _DEPTH: Final = 3
 """The levels of directories below a region's: year, month and day."""
+_DATE_PATH: Final = re.compile(r"\d{4}/(?:\d\d/){0,2}", re.ASCII)
+"""Matches those directories. Any other may have strays of any day."""
 
 
 def trails_in(sources: Sequence[Source], *, account: str = "") -> Iterator[AccountFiles]:
@@ -52,7 +55,11 @@ class TrailDays:
             entries = list(trail.source.folders(folders, with_files=True))
             strays += (one for one in entries if not one.endswith("/"))
             inner = (one for one in entries if one.endswith("/"))
-            folders = [one for one in inner if first[: len(one)] <= one <= last or not one.split("/")[-2].isdigit()]
+            folders = [
+                one
+                for one in inner
+                if first[: len(one)] <= one <= last or not _DATE_PATH.fullmatch(one, len(trail.folder))
+            ]
         for folder in folders:
             if (day := _day_of(folder)) is None:
                 strays += trail.source.names([Span(folder)])

@@ -143,6 +143,6 @@ def test_a_log_file_outside_its_days_directory_is_listed_in_its_turn(loop, tmp_p
     ]
     objects = dict.fromkeys(names, b"")
     for source in (copy(objects, tmp_path), BucketSource(MemoryReader(objects), loop)):
-        days = TrailDays(list(trails_in([source])))
+        days = TrailDays(list(trails_in([source])), Period(moment("2025-12-01"), moment("2025-12-03")))
         assert [file.name for file in days.files(newest_first=False)] == names
         assert [file.name for file in days.files(newest_first=True)] == names[::-1]
