@@ -372,7 +372,7 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
 
     replayed: list[Task] = []
     for write, step in entries:
-        if step.is_undo:  # It can supersede a revocation, but a replay never gives access.
+        if step.is_undo:  # It can supersede a revocation, but isn't replayed itself.
             continue
         task = Task(step, write.record.event.event_id, Status.TO_REPLAY if is_trusted(write) else Status.UNSIGNED)
         write.tasks.append(task)

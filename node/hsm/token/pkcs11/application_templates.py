@@ -28,7 +28,7 @@ from keycluster.node.hsm.token.pkcs11.templates import (
 
 
 class Family(StrEnum):
-    """A group of key types, such as all RSA sizes, that share one wrapping key for replication between HSM nodes."""
+    """A group of key types, such as all RSA sizes, that share one masking key."""
 
     RSA = "rsa"
     EC = "ec"
