@@ -110,6 +110,8 @@ class MergeTask(Struct, frozen=True, array_like=True):
     store: bytes | Bucket
     day: int
     """Counted from the epoch."""
+    until_hour: int
+    """Only log files from before this hour of the day are merged."""
     memory_bytes: int
 
 

@@ -150,9 +150,9 @@ class TrailLookup:
             async for question, report in self._due_reports:
                 nursery.start_soon(self._refresh, question, report)
 
-    async def merge_summaries(self, day: int) -> str | None:
+    async def merge_summaries(self, day: int, until_hour: int) -> str | None:
         """Implements `merge_schedule.Merge`. The process takes a report's turn, and so its share of the memory."""
-        task = MergeTask(self._config.region, self._place(), day, self._limits.process_bytes)
+        task = MergeTask(self._config.region, self._place(), day, until_hour, self._limits.process_bytes)
         try:
             async with self._report_slots, self._helper(MERGE_HELPER) as helper:
                 with trio.move_on_after(REPORT_S_MAX):

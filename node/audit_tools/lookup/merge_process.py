@@ -11,6 +11,7 @@ import msgspec
 from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
 from keycluster.node.audit.lookup_messages import MergeTask
 from keycluster.node.audit.summaries.builder import DAY_MEMORY_MAX, DAY_S
+from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS
 from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
 from keycluster.node.audit_tools.summarising import Silent, Summariser, days_of
@@ -22,6 +23,8 @@ BASE_BYTES: Final = 64 << 20
 BUILDER_PART: Final = 2
 """A builder gets this part of the rest, because encoding it takes about as much again."""
 PREFETCH_BYTES: Final = 8 << 20
+INTERIM_FILES_MIN: Final = 100
+"""An unfinished day with fewer log files is quick to read, so it isn't worth another copy of its kept records."""
 
 
 def merge(task: MergeTask, source: Source) -> str:
@@ -30,7 +33,10 @@ def merge(task: MergeTask, source: Source) -> str:
     summariser = Summariser(
         Silent(), memory_bytes=min(DAY_MEMORY_MAX, (task.memory_bytes - BASE_BYTES) // BUILDER_PART)
     )
-    for files in days_of(source, first=day, last=day, region=task.region):
+    for of_day in days_of(source, first=day, last=day, region=task.region):
+        files = [file for file in of_day if file.newest.hour < task.until_hour]
+        if task.until_hour < DAY_HOURS and len(files) < INTERIM_FILES_MIN:
+            continue
         try:
             if not summariser.is_merged(files):
                 summariser.summarise_files(files)

@@ -17,7 +17,13 @@ import psutil
 import pytest
 import trio
 
+from keycluster.cluster.environment import Bucket
+from keycluster.node.audit.lookup_messages import MergeTask
 from keycluster.node.audit.summaries.builder import DAY_S
+from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS, FINISHED_AFTER_S, INTERIM_HOURS
+from keycluster.node.audit_tools.lookup.merge_process import merge
+from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
+from keycluster.node.system.environment import open_bucket
 from keycluster.reports.recent_calls import COMMAND_SECONDS, recent_calls
 from tests.support.integrations.minio import minio_server, use_variables
 from tests.support.region.archived_region import FIRST, ArchivedRegion
@@ -29,6 +35,7 @@ from tests.support.region.company_trail import (
     IDLE_CALLS,
     KEYS,
     NODES,
+    REGION,
     SLOT_S,
     SLOTS_A_DAY,
     CompanyTrail,
@@ -43,6 +50,8 @@ NEWEST_SLOTS, OLDER_SLOTS = 58, 24
 CALLS_A_DAY = SLOTS_A_DAY * NODES * CALLS_A_FILE
 TENFOLD_FILES = 7
 """A full spool segment has about 29,000 of these records, so ten times the calls take seven times the files."""
+DAY_COPIES = sum(range(0, DAY_HOURS + 1, INTERIM_HOURS)) / DAY_HOURS
+"""The size of a day summary and its interim summaries, which grow with the hour, relative to the first."""
 MIB_MAX, OVERHEAD_MAX, COMMAND_S_MAX = 300, 0.15, 900
 
 
@@ -140,6 +149,14 @@ async def measure(questions: Questions, *only: str) -> dict[str, tuple[float, fl
     return results
 
 
+def merge_today(slot: int) -> None:
+    """Does the interim merge that a node would have done last."""
+    day, second = divmod(slot * SLOT_S - FINISHED_AFTER_S, DAY_S)
+    task = MergeTask(REGION, Bucket(BUCKET, ""), day, second // 3_600 // INTERIM_HOURS * INTERIM_HOURS, MIB_MAX << 20)
+    with event_loop() as loop:
+        assert merge(task, BucketSource(open_bucket(task.store), loop)) == ""
+
+
 class Years:
     """Real records lie wherever a question needs them: at the ends of its period, and at the idle key's last use."""
 
@@ -159,8 +176,11 @@ class Years:
         self.model, self.copied = merged[quarter // SLOTS_A_DAY], [day for day in days[:-1] if day not in merged]
         for day in self.copied:
             trail.copy_day(day, self.model)
+        merge_today(now)
         self.quarter = quarter * SLOT_S + 120
-        self.overhead = (trail.summary_bytes + day_bytes * trail.real_calls / CALLS_A_DAY) / trail.log_bytes
+        self.overhead = (
+            trail.summary_bytes + DAY_COPIES * day_bytes * trail.real_calls / CALLS_A_DAY
+        ) / trail.log_bytes
         print(f"\n{trail.real_calls:,} real calls, of {trail.log_bytes / trail.real_calls:.0f} bytes each")
         print(f"summaries add {self.overhead:.1%}; a day summary has {day_bytes / 1e6:.1f} MB", flush=True)
 

@@ -17,11 +17,14 @@ class Clock:
         return int((TODAY + 0.5) * DAY_S + trio.current_time()) * SECOND
 
 
-async def started(nursery, failure=None):
+async def started(nursery, failure=None, interim=None):
     days = []
 
-    async def merge(day):
-        days.append(day - TODAY)
+    async def merge(day, until_hour):
+        if until_hour == 24:
+            days.append(day - TODAY)
+        elif interim is not None:
+            interim.append((day - TODAY, until_hour))
         return failure
 
     schedule = MergeSchedule(merge, node="n1", clock=Clock())
@@ -49,3 +52,10 @@ async def test_a_node_that_cannot_merge_warns_once_and_its_work_does_not_grow(nu
         await trio.sleep(HOUR_S)
     assert len(days) == RECENT_DAYS
     assert [line["why"] for line in logged] == ["AccessDenied"]
+
+
+async def test_the_current_day_is_merged_every_four_hours(nursery, autojump_clock):
+    interim = []
+    await started(nursery, interim=interim)
+    await trio.sleep(17 * HOUR_S)
+    assert interim[-4:] == [(0, 12), (0, 16), (0, 20), (1, 4)]

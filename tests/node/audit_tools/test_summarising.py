@@ -20,6 +20,7 @@ from keycluster.cluster.schema.audit.iam_fields import RESOURCE_FIELDS
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit import packing
 from keycluster.node.audit.frames import encode_frame
+from keycluster.node.audit.lookup_messages import MergeTask
 from keycluster.node.audit.lookup_service import TrailLookup
 from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin, RoleSession
 from keycluster.node.audit.summaries import builder
@@ -38,6 +39,7 @@ from keycluster.node.audit_tools import summarising
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.summaries import CONTRADICTS
 from keycluster.node.audit_tools.checking.trail import check_trail
+from keycluster.node.audit_tools.lookup import merge_process
 from keycluster.node.audit_tools.reading import files as trail_files
 from keycluster.node.audit_tools.reading import parts, summaries
 from keycluster.node.audit_tools.reading.events import SeenEvents, decode_events
@@ -155,6 +157,16 @@ def test_a_merged_day_is_one_object_with_a_row_for_each_role_key_and_operation(t
         assert (last.event_id, last.event_time) == (row.event.event_id, row.event.event_time)
     header, *_ = map(json.loads, gzip.decompress(paths(trail, "days-1")[0].read_bytes()).splitlines())
     assert header["chains"] == [["life of n1", ACCOUNT, 1, 60]]
+
+
+def test_an_interim_merge_covers_the_files_before_its_hour_if_they_are_many(trail, monkeypatch):
+    deliver(trail, 121, 140)
+    for files_min, objects in ((4, {"files-1": 4}), (3, {"days-1": 1, "files-1": 1})):
+        monkeypatch.setattr(merge_process, "INTERIM_FILES_MIN", files_min)
+        assert merge_process.merge(MergeTask(REGION, b"", DAY, 1, 1 << 30), DirectorySource(trail)) == ""
+        assert objects_read(trail) == objects
+    summarise(trail)
+    assert (objects_read(trail), contradictions(trail)) == ({"days-1": 1}, [])
 
 
 def test_each_operation_is_where_a_search_looks_and_polling_is_only_counted():
@@ -354,10 +366,10 @@ async def test_a_node_merges_a_day_in_a_helper_process(trail):
     config = SimpleNamespace(region=REGION, audit=SimpleNamespace(objects=trail))
     lookup = TrailLookup(config, open_helper, LookupLimits(process_bytes=72 << 20), members=lambda: 1)
     (obstacle := trail / "Summaries" / ACCOUNT / "days-1").touch()
-    assert "Not a directory" in await lookup.merge_summaries(DAY)
+    assert "Not a directory" in await lookup.merge_summaries(DAY, 24)
     obstacle.unlink()
     paths(trail, "files-1")[0].unlink()
-    assert await lookup.merge_summaries(DAY) is None
+    assert await lookup.merge_summaries(DAY, 24) is None
     assert (objects_read(trail), len(paths(trail, "files-1"))) == ({"days-1": 1}, 3)
 
 
@@ -372,7 +384,7 @@ async def test_a_node_merges_a_day_in_a_bucket_as_in_a_directory(trail, monkeypa
         s3 = s3_client(address)
         for path in paths(trail, "CloudTrail"):
             s3.put_object(Bucket="trail", Key=f"kms/{path.relative_to(trail)}", Body=path.read_bytes())
-        assert await lookup.merge_summaries(DAY) is None
+        assert await lookup.merge_summaries(DAY, 24) is None
         assert summarise(trail).days == 1
         for path in paths(trail, "*s-1"):
             assert (
