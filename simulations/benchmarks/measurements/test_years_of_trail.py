@@ -196,7 +196,7 @@ async def test_searches_and_bills_take_seconds(tmp_path: Path, monkeypatch: pyte
         region.stop(FIRST)
         records = Records(key)
         trail = CompanyTrail(minio, tmp_path / "minio" / BUCKET, records)
-        years = Years(trail, records, key)
+        years = await trio.to_thread.run_sync(Years, trail, records, key)  # Its merge can't run in an event loop.
         questions = Questions(region, key, records.idle_key, years.quarter)
         usual = await measure(questions)
         for day in years.copied[-90:]:
