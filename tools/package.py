@@ -65,6 +65,7 @@ def build(root: Path, *, wheels: Path, to: Path, revision: str) -> Path:
     for name in ("alerts.yml", "dashboard.json"):  # Not below doc/, which minimal systems don't install.
         _write(root / "usr/share/keycluster" / name, (ROOT / "monitoring" / name).read_text())
     _write(root / NEEDRESTART.removeprefix("/"), (ROOT / "deploy/debian/needrestart.conf").read_text())
+    _write(root / "usr/share/lintian/overrides/keycluster", (ROOT / "deploy/debian/lintian-overrides").read_text())
     program = root / PACKAGE_PROGRAM.removeprefix("/")
     program.parent.mkdir()
     program.symlink_to("../lib/keycluster/current/bin/keycluster")
@@ -73,7 +74,7 @@ def build(root: Path, *, wheels: Path, to: Path, revision: str) -> Path:
     to.mkdir(parents=True, exist_ok=True)
     package = to / f"keycluster_{version}_{architecture}.deb"
     # By default, a machine with one CPU would compress differently, and get another checksum.
-    _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--threads-max=1", "--build", root, package)
+    _run("dpkg-deb", "--root-owner-group", "-Zxz", "-z1", "--threads-max=1", "--build", root, package)
     return package
 
 
@@ -92,6 +93,9 @@ def _install(environment: Path, wheels: Path) -> str:
     compiling = ("-q", "--invalidation-mode", "unchecked-hash", "-s", libraries)
     _run(SYSTEM_PYTHON, "-I", "-m", "compileall", *compiling, libraries)
     [installed] = distributions(name="keycluster", path=[str(libraries)])
+    for file in installed.files or ():  # The dependencies' files stay as their authors published them.
+        if file.suffix == ".so":
+            _run("strip", "--strip-unneeded", libraries / file)
     return installed.version
 
 

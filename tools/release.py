@@ -23,7 +23,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
 PYTHON: Final = f"python{sys.version_info.major}.{sys.version_info.minor}"
-TOOLCHAIN: Final = ("binutils", "dpkg", "gcc", "libc6-dev", "libzstd1", f"{PYTHON}-dev", f"{PYTHON}-venv", "zlib1g")
+TOOLCHAIN: Final = ("binutils", "dpkg", "gcc", "libc6-dev", "liblzma5", f"{PYTHON}-dev", f"{PYTHON}-venv", "zlib1g")
 """The Debian packages whose versions can change the result. The SBOM records them."""
 INDEX_VARIABLES: Final = (
     *("HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "SSL_CERT_DIR", "SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"),
