@@ -29,7 +29,8 @@ class SetupMachine:
         self.create = ("setup", *self.options, "--new-region", "on-prem-1", "--az", "a", "--node", "n", "--no-bucket")
         self.create += ("--shares-to", str(directory / "shares"), "--public-address", "https://kms.example.net")
         self.join = ("setup", *self.options, "--join")
-        inherited = {name: value for name, value in os.environ.items() if not re.match("(?i)AWS_|.*_PROXY", name)}
+        stored = re.compile("(?i)AWS_|.*_PROXY|SSL_CERT_")  # `setup` stores these from its shell.
+        inherited = {name: value for name, value in os.environ.items() if not stored.match(name)}
         self.variables = inherited | {"HOME": str(directory), "KEYCLUSTER_ENDPOINTS": str(self.endpoints)}
 
     def _run(self, *words: str, given: str) -> subprocess.CompletedProcess:
