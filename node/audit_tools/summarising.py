@@ -1,4 +1,4 @@
-"""Stores the missing summaries of delivered log files, for a node's daily merge and for `audit summarise`."""
+"""Stores the missing summaries of delivered log files, for a node's merges and for `audit summarise`."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
