@@ -71,9 +71,10 @@ _CODE = re.compile(r"<Code>(\w{1,100})</Code>")
 _DELETE_CODE = re.compile(r'(?s)\bDeleteFailed \{.*\bcode: "(\w{1,100})"')
 """DeleteObjects reports an object's error in a response with status 200."""
 _STATUS = re.compile(r"status code: (\d{3}[ \w]{0,50})")
-_CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(\w{1,50})")
+_CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w{1,50})")
 _CERTIFICATE_FAULTS = {
     "UnknownIssuer": "is issued by an unknown CA: name that CA's file in AWS_CA_BUNDLE",
+    "CaUsedAsEndEntity": "is marked as a CA's: give the store one with basicConstraints=CA:FALSE",
     "NotValidForName": "is for another host name",
     "Expired": "has expired",
     "NotValidYet": "isn't valid yet",

@@ -1,6 +1,7 @@
 """A bucket as an object store: against moto's S3 server, and servers that misbehave. All on loopback."""
 
 import ssl
+import subprocess
 import time
 from base64 import b64encode
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ from tests.support.node.system.s3_server import (
     without_proxies,
 )
 from tests.support.node.system.tls_parties import new_parties
+from tests.support.programs import program
 
 BUCKET = Bucket("trail", "kms/audit")
 NAME = "AWSLogs/111122223333/CloudTrail/us-east-1/2026/09/21/log.json.gz"
@@ -265,6 +267,25 @@ async def test_own_authority_is_trusted_where_it_is_named(tmp_path: Path, monkey
     for name, reason in (("absent", "No such file"), ("key", "is not a file of PEM certificates")):
         with pytest.raises(ObjectStoreUnfit, match=f"AWS_CA_BUNDLE.* {reason}"):
             S3Bucket(BUCKET, {**CREDENTIALS, "AWS_CA_BUNDLE": str(tmp_path / name)})
+
+
+async def test_a_self_signed_certificate_works_unless_it_is_marked_as_a_ca(tmp_path: Path) -> None:
+    """`openssl req -x509` marks it so by default. The error says how to make one that works."""
+
+    async def upload(*extensions: str) -> None:
+        command = [program("openssl"), "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+        command += ["-keyout", "key", "-out", "certificate", "-subj", "/CN=store"]
+        command += [word for one in ("subjectAltName=IP:127.0.0.1", *extensions) for word in ("-addext", one)]
+        await trio.run_process(command, cwd=tmp_path, stderr=subprocess.DEVNULL)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / "certificate", tmp_path / "key")
+        with misbehaving(tls=context) as (address, _):
+            trust = {"AWS_ENDPOINT_URL_S3": address, "AWS_CA_BUNDLE": str(tmp_path / "certificate")}
+            await S3Bucket(BUCKET, CREDENTIALS | trust).create(NAME, b"content")
+
+    with pytest.raises(ObjectStoreFailed, match=r"certificate is marked as a CA's: .* basicConstraints=CA:FALSE"):
+        await upload("basicConstraints=CA:TRUE")
+    await upload("basicConstraints=CA:FALSE")
 
 
 @pytest.mark.parametrize("missing", CREDENTIALS)
