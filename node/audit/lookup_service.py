@@ -226,7 +226,9 @@ class TrailLookup:
         if isinstance(question, Verify) and own_files_only:  # Other nodes' files would be reported as missing.
             raise OperationNotPermittedException(OWN_FILES_TEXT)
         name, days = _name_of(question), _days_of(question)
-        report = self._reports[name] = self._reports.pop(name, _Report(days))
+        report = self._reports[name] = self._reports.pop(name, _Report(days))  # Now the most recently used.
+
+        # Start a computation if one is due. A later page of a report starts none, so that its pages fit together.
         may_refresh = isinstance(question, Verify) or question.may_refresh
         now = trio.current_time()
         if report.days != days:
@@ -239,9 +241,12 @@ class TrailLookup:
                 report = self._reports[name] = _Report(days)
             report.running, report.progress = trio.Event(), Progress(0, 0)
             self._send_report.send_nowait((question, report))
+
         if may_refresh and report.running is not None:
             with trio.move_on_after(REPORT_WAIT_S):
                 await report.running.wait()
+
+        # An account has one cached verification. If that is of other days, neither its verdict nor its failure applies.
         is_asked_for = report.days == days
         if report.failure is not None and report.running is None and is_asked_for:
             raise _error_of(report.failure)

@@ -128,18 +128,23 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
 
     `key_of` returns an author's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
     """
+    # The author's right. Otherwise one compromised member could admit others, switch the CA, or redirect the backups.
     if fact.kind in _SIGNED_BY_OFFICER and fact.origin != OFFICER:
         raise RecordRefused(f"only the officer may sign {_SIGNED_BY_OFFICER[fact.kind]}")
+    # A member signs these after it has checked the approvals, which the officer's key alone must not replace.
     if fact.kind in _SIGNED_BY_MEMBER and fact.origin == OFFICER:
         raise RecordRefused(f"only a member may sign {_SIGNED_BY_MEMBER[fact.kind]}")
     if fact.kind is FactKind.KEY:
         _check_key_name(fact)
+    # A member presents the certificate in this record, so another author could cut it off with a useless one.
     if (
         fact.kind is FactKind.OBJECT
         and fact.name.startswith(MEMBER_CERTIFICATE)
         and fact.name != MEMBER_CERTIFICATE + fact.origin.encode()
     ):
         raise RecordRefused("only a member may sign the record of its own certificate")
+
+    # The name's form. Tombstones are found by a name's first bytes, and readers decode users' names as text.
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:
         raise RecordRefused("a key deletion record has a name of the wrong length")
     if fact.kind in _NAMED_BY_OBJECT and len(fact.name) != KEY_NAME_BYTES:
@@ -148,6 +153,8 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
         raise RecordRefused("a share record must name an object and a user")
     if fact.kind is FactKind.CRYPTO_USER and not fact.name.isascii():
         raise RecordRefused("a crypto user's name must be ASCII")
+
+    # The signature. It covers the cluster's id, so that a record is valid in no other cluster.
     public_key = key_of(fact.origin)
     if public_key is None:
         raise RecordRefused(f"{fact.origin!r} is not a member")
@@ -158,6 +165,8 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
         loaded.verify(fact.signature, _signed(cluster_id, fact), ec.ECDSA(SHA256()))
     except InvalidSignature:
         raise RecordRefused(f"the record isn't validly signed by {fact.origin!r}") from None
+
+    # The content. Once stored, a record that doesn't decode would fail each of its readers, on every member.
     kind = RestrictionFact if is_restriction(fact) else _CONTENTS.get(fact.kind)
     if kind is not None:
         content_of(fact, kind)

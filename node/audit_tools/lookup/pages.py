@@ -313,6 +313,7 @@ class _Page:
         return -1 if self._next is None else int(self._next.newest.timestamp())
 
     def events(self, limit: int) -> SearchPage:
+        """Merges the new files with those that earlier pages left unfinished, and returns the newest matches."""
         unfinished = dict(self._cursor.unfinished)
         found: dict[Position, _Match] = {}
         """The newest matches, at most `limit`."""
@@ -320,10 +321,12 @@ class _Page:
         """The newest positions in each file that has matches: one more than a page can return."""
         has_advanced, oldest, newest = False, -1, -1
         while True:
+            # `bound` is the latest time that an event can have in any file that this page hasn't read.
             tail = max(unfinished, key=unfinished.__getitem__, default="")
             bound = max(unfinished.get(tail, -1), self._next_bound())
             if bound < 0 or (len(found) == limit and oldest > bound):
                 break
+            # A page that neither took a new file nor can return an event would leave the cursor where it was.
             if (has_advanced or newest > bound) and self._effort.is_over():
                 break
             if (file := self._next) is not None and self._next_bound() == bound:
@@ -336,6 +339,8 @@ class _Page:
                 found.update((match.position, match) for match in matches)
                 found = dict(heapq.nlargest(limit, found.items()))
                 oldest, newest = min(found)[0], max(found)[0]
+
+        # An event at or before `bound` waits for a later page, because an unread file may have a newer one.
         page = _fitting([match for match in found.values() if match.position[0] > bound])
         returned = page[-1].position if page else self._cursor.returned
         for tail, positions in taken.items():

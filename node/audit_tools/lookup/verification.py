@@ -81,6 +81,7 @@ def verification_report(
     keys = {} if asked.public_key is None else load_public_keys([to_pem(asked.public_key)])
     now = datetime.fromtimestamp(asked.now, UTC)
     since = _midnight(now) - timedelta(days=asked.days - 1)
+    # Begin after the days that retention has deleted. Only a signed note counts, or a forged one could hide a loss.
     removed = check_notes(list(notes_in(source)), keys).signed_until(region, account)
     if removed > since:
         since = _midnight(removed) + timedelta(days=1)
@@ -93,6 +94,8 @@ def verification_report(
     files = TrailFiles([source], since=first_day(since), accounts={account, REGION_ACCOUNT}, kinds=kinds)
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
     check = partial(check_trail, files, keys=keys, head=head, progress=progress, region=region, now=now, is_live=True)
+
+    # If the time won't suffice, start again with a shorter period. The part left out becomes a finding.
     report, asked_since = None, since
     while report is None:
         pace = _Pace(
@@ -102,6 +105,7 @@ def verification_report(
             report = check(since=since, checked=pace.checked, checks_summaries=True)
         except _TooSlow as shortened:
             since = shortened.since
+
     findings = [] if since == asked_since else [_unverified(asked_since, since)]
     findings += (one for one in report.findings if one.file.startswith((digests, logs, f"{SUMMARIES}{account}/")))
     findings += (

@@ -186,23 +186,28 @@ class _History:
     # Revocations.
 
     def _add_task(self, write: Write, task: Task, *, was_in_backup: bool) -> None:
+        """Records whose access a repeated revocation takes away, and in which way."""
         step, account = task.step, write.record.event.recipient_account_id
         kind, is_repeated = step.kind, task.status in (Status.TO_REPLAY, Status.REPLAYED)
         is_removal = kind in (Revocation.DETACH_POLICY, Revocation.LEAVE_GROUP, Revocation.REVOKE_GRANT, *_ACCESS_KEYS)
         is_removal |= kind in _INLINE and step.value is None
         # If a removal finds nothing, although its target was in the backup, an earlier run has repeated it.
         is_done = task.status is Status.NOTHING_TO_REVOKE and is_removal and was_in_backup
+        # An unsigned revocation isn't repeated yet, but the operator who decides about it should know its effect.
         if not (is_repeated or is_done or task.status is Status.UNSIGNED):
             return
 
         def note(way: _Way, target: Party | str | None, *, is_certain: bool = False) -> None:
+            # A party that is newer than the backup had nothing in it, so no earlier run removed anything.
             if target is None or (isinstance(target, Party) and target.is_new and is_done):
                 return
             revocations = self._revocations[way, target]
             revocation = _Revocation(write, is_certain and is_repeated)
+            # `_first` takes only a few, and must not miss the one that makes a lockout certain.
             is_first = revocation.is_certain and not (revocations and revocations[0].is_certain)
             revocations.insert(0 if is_first else len(revocations), revocation)
 
+        # If the record doesn't name those who lose access, the revocation also counts for a whole account (`ANY_…`).
         subject = self._subject(write) or (self._principal(task.resource) if task.resource else None)
         if kind in _ACCESS_KEYS:
             is_root = subject is not None and subject.kind == "account"
@@ -215,7 +220,7 @@ class _History:
         elif kind in (Revocation.NARROW_KEY_POLICY, Revocation.REVOKE_GRANT) and step.name not in ADMINISTRATOR_STEPS:
             note(_Way.KEY, self._party("key", "", step.target))
             note(_Way.ANY_KEY, account)
-        elif kind is Revocation.SET_TAG:
+        elif kind is Revocation.SET_TAG:  # A policy's condition may depend on the key's tag.
             note(_Way.KEY, self._party("key", "", step.target))
         elif kind is Revocation.NARROW_MANAGED_POLICY:
             note(_Way.PERMISSION, self._party("policy", account, step.target))
@@ -282,6 +287,7 @@ class _History:
             gives = step.is_undo or step.value is not None
             if kind is Revocation.SET_ALIAS:  # The replay can't point it at a key that the backup lacks.
                 gives = self._party("key", "", step.value or "").is_new
+        # An earlier restore's replay has a policy or a value too, but only narrowed the setting, so it gave no access.
         is_grant = gives and operation != "ReplayRevocation"
         return step.slot, [_Grant(write, party, way)] if party is not None and is_grant else []
 

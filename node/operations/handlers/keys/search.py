@@ -326,10 +326,13 @@ def _match(
     request: SearchKeysRequest, key: _LoadedKey, may: Callable[[str], bool], *, lists_aliases: bool
 ) -> FoundKey | None:
     """Returns the parts of a key that the caller may read, or None unless these parts match the filters."""
+    # Each part is authorised before it is compared. Otherwise a caller could guess a hidden alias, state or tag, and
+    # learn from the result whether the guess was right.
     record, arn = key.record, key.arn
     aliases = record.aliases if lists_aliases else None
     if request.text is not None and not _has_text(request.text.lower(), record.key_id, aliases or ()):
         return None
+
     wanted = _summary_filters(request)
     summary = key.summary if key.summary is not None and may("kms:DescribeKey") else None
     if any(wanted):
@@ -338,12 +341,15 @@ def _match(
         actual = (summary.key_state, summary.key_manager, summary.origin, summary.custom_key_store_id)
         if any(value not in (None, has) for value, has in zip(wanted, actual, strict=True)):
             return None
+
     is_tag_needed = request.tag_key is not None or not request.brief
     tags = record.tags if is_tag_needed and may("kms:ListResourceTags") else None
     if request.tag_key is not None and not any(
         name == request.tag_key and request.tag_value in (None, value) for name, value in tags or ()
     ):
         return None
+
+    # The key matches. The remaining permissions decide only how much of it is returned.
     last_use = key.last_use if key.last_use is not None and may("kms:GetKeyLastUsage") else None
     if request.brief:
         return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases, last_use=last_use)

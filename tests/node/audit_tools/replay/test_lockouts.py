@@ -53,6 +53,7 @@ DELETE_INLINE = write("iam:DeleteUserPolicy", ANN | {"policyName": "old"})
 ATTACH = write("iam:AttachUserPolicy", ANN | POLICY)
 NEW_INLINE = {"policyName": "new", "policyDocument": document()}
 NEW_VERSION = write("iam:CreatePolicyVersion", POLICY | {"policyDocument": document(), "setAsDefault": True})
+NARROWING = {"kind": "NarrowManagedPolicy", "target": POLICY["policyArn"], "value": document()}
 GRANT = write("CreateGrant", KEY | {"granteePrincipal": f"{IAM}:user/ann"}, {"grantId": "new"})
 NEW_ACCESS_KEY = write("iam:CreateAccessKey", ANN, {"accessKey": {"accessKeyId": "AKIANEW"}})
 OLD_ACCESS_KEY = write("iam:DeleteAccessKey", ANN | {"accessKeyId": "AKIAOLD"})
@@ -88,6 +89,7 @@ CASES = {
     "user to group": ([write("iam:AttachGroupPolicy", TEAM | POLICY), DELETE_INLINE], {"user ann?"}),
     "group to user": ([ATTACH, write("iam:DetachGroupPolicy", TEAM | POLICY)], {"user ann?"}),
     "new version": ([NEW_VERSION], {f"policy {POLICY['policyArn']}?"}),
+    "new version replayed by an earlier restore": ([write("ReplayRevocation", NARROWING)], set()),
     "boundary removed": ([write("iam:DeleteUserPermissionsBoundary", ANN), DELETE_INLINE], {"user ann"}),
     "boundary set": (
         [write("iam:PutUserPermissionsBoundary", ANN | {"permissionsBoundary": "b"}), ATTACH], {"user ann?"}
