@@ -1,7 +1,7 @@
 """Finds summaries that contradict the log files which a verification has read. Summaries aren't signed.
 
-A damaged summary is no finding, because readers don't use it. They do use the intact sections of a summary whose other
-sections are damaged, so each section is compared by itself.
+A section that is unreadable or has the wrong checksum is no finding, because readers don't use it. They may use any
+other, whatever the state of the summary's other sections, so each is compared by itself.
 """
 
 import math
@@ -103,13 +103,14 @@ def _agrees(stored: StoredSummary, header: Header, sections: Mapping[Section, by
         if stored.header.sections[section].sha256 == checksum(content):
             continue
         try:
-            found = stored.load({section})
+            found = stored.content(section)
         except UNUSABLE:
             continue
         try:
-            if _fingerprint(found) != _fingerprint(Summary.of(found.source, found.folder, header, {section: content})):
+            if _fingerprint(stored.decode({section: found})) != _fingerprint(stored.decode({section: content})):
                 return False
         except (DamagedSummary, DamagedFile):
+            # No node writes such a section, but a search may use it: one for a key decodes only that key's rows.
             return False
     return True
 

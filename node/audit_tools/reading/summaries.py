@@ -166,7 +166,7 @@ class Summary:
 
 
 class StoredSummary:
-    """A summary's object, of which only the header is decoded. The constructor and `load` raise `UNUSABLE`."""
+    """A summary's object, of which only the header is decoded. The constructor and the methods raise `UNUSABLE`."""
 
     def __init__(self, source: Source, name: str) -> None:
         self._source = source
@@ -184,15 +184,20 @@ class StoredSummary:
             raise DamagedSummary("it isn't about its day's log files")
 
     def load(self, sections: Collection[Section] = frozenset(Section), rows: RowPrefilter | None = None) -> Summary:
-        loaded = {}
-        for section, stored in self.header.sections.items():
-            if section in sections:
-                apart = layout.section_name(self._name, section, stored.sha256)
-                content = self._source.read(apart, OBJECT_BYTES_MAX) if stored.is_apart else self._sections[section]
-                if checksum(content) != stored.sha256:
-                    raise DamagedSummary(f"its section {section} has the wrong checksum")
-                loaded[section] = content
-        return Summary.of(self._source, self._folder, self.header, loaded, rows)
+        loaded = {section: self.content(section) for section in self.header.sections if section in sections}
+        return self.decode(loaded, rows)
+
+    def content(self, section: Section) -> bytes:
+        """Returns one of the header's sections, still compressed, if its checksum is right."""
+        stored = self.header.sections[section]
+        apart = layout.section_name(self._name, section, stored.sha256)
+        content = self._source.read(apart, OBJECT_BYTES_MAX) if stored.is_apart else self._sections[section]
+        if checksum(content) != stored.sha256:
+            raise DamagedSummary(f"its section {section} has the wrong checksum")
+        return content
+
+    def decode(self, sections: Mapping[Section, bytes], rows: RowPrefilter | None = None) -> Summary:
+        return Summary.of(self._source, self._folder, self.header, sections, rows)
 
 
 class SummaryReader:

@@ -267,6 +267,9 @@ def edited(section, old, new):
 FORGERIES = {
     "a count": edited(Section.READS, b'"calls":[', b'"calls":[1'),
     "a caller": edited(Section.READS, b"role/app", b"role/other"),
+    # A search for one key decodes only a part of these, or nothing, and so uses them.
+    "an invalid target": edited(Section.READS, b'"targets":[', b'"targets":[{"keys":5},'),
+    "no JSON": lambda header, sections: (header, sections | {Section.READS: compressed_line(b"x")}),
     "a minute": edited(Section.MINUTES, b'":1', b'":7'),
     "a write": edited(Section.OTHERS, b"DisableKey", b"EnableKey"),
     "no aliases": lambda header, sections: (header, {name: one for name, one in sections.items() if name != "names"}),
