@@ -25,8 +25,9 @@ from keycluster.node.audit_tools.checking.trail import check_trail, first_day, i
 from keycluster.node.audit_tools.reading.sources import DIGESTS, RECORDS, ROOT, Source
 
 FINDINGS_MAX: Final = 100
-VERIFY_S: Final = 720.0
-"""The time for reading log files. It leaves three minutes until the node gives up (`lookup_service.REPORT_S_MAX`)."""
+VERIFY_S: Final = 600.0
+"""The time for reading log files. Rebuilding day and interim summaries afterwards takes up to a third as long, and must
+end before the node gives up (`lookup_service.REPORT_S_MAX`)."""
 SAMPLE_S: Final = 20.0
 """The pace is judged only after this long."""
 MARGIN: Final = 0.7

@@ -22,6 +22,9 @@ from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.node.audit import key_inventory
 from keycluster.node.audit.lookup_messages import Search, SearchPage, Task
 from keycluster.node.audit_tools import summarising
+from keycluster.node.audit_tools.checking.files import TrailFiles
+from keycluster.node.audit_tools.checking.summaries import CONTRADICTS
+from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.lookup.process import Worker
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.scratch import open_scratch
@@ -93,6 +96,12 @@ def expected_bill(world, events, account, month):
 def bill_of(usage):
     calls = {(one.key.key_id, one.operation): (one.calls, one.refused) for one in usage.calls}
     return calls, {one.key.key_id: one.hours for one in usage.keys}
+
+
+def test_verification_takes_no_genuine_or_damaged_summary_for_a_forgery(world):
+    for folder in world.folders:
+        report = check_trail(TrailFiles([DirectorySource(folder)]), keys={}, checks_summaries=True)
+        assert [finding.file for finding in report.findings if finding.problem == CONTRADICTS] == []
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ from keycluster.node.audit.key_inventory import PAUSE_S, InventoryRecorder
 from keycluster.node.audit.record import EarlierCaller, RequestOrigin, RoleSession
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import Spool
+from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS, INTERIM_HOURS
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.summarising import Summariser, days_of
 from keycluster.simulations.disk import CrashDisk
@@ -268,10 +269,12 @@ class EventfulTrail:
         await node.deliver(crash_rate=0.15)
 
     def _merge(self, rate=0.15):
+        """Merges whole days, and their first hours as an interim merge does."""
         for folder in self.folders:
-            for files in days_of(DirectorySource(folder), first=None, last=None):
-                if self.draw.random() < rate:
-                    Summariser(Heard()).merge_day(files)
+            for of_day in days_of(DirectorySource(folder), first=None, last=None):
+                for hour in (self.draw.randrange(INTERIM_HOURS, DAY_HOURS, INTERIM_HOURS), DAY_HOURS):
+                    if self.draw.random() < rate and (files := [one for one in of_day if one.newest.hour < hour]):
+                        Summariser(Heard()).merge_day(files)
 
     def _spoil_summary(self):
         paths = sorted(path for folder in self.folders for path in folder.glob("Summaries/**/*.gz"))
