@@ -28,6 +28,7 @@ from keycluster.cluster.types import MILLISECOND, SECOND, AccountId, NodeId
 from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
+from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
 from keycluster.node.hsm.config import HsmConfig
@@ -62,7 +63,9 @@ MACHINE_UP_NS_MAX = 30 * 24 * 3600 * SECOND  # The longest uptime of a machine a
 QUARTZ_PPM_MAX = 50  # The rate error of clocks without a fault.
 SKEW_NS_MAX = 500 * MILLISECOND  # The largest offset of a wall clock at the start of a run.
 PEER_PORT, NATIVE_PORT, AWS_PORT = 7001, 7002, 7003
-CONNECTIONS_MAX = 256
+# An account's clients must not reach their share of this (`checkers/refusals.py`), although each call to the AWS API
+# that waits for a stalled disk holds a connection.
+CONNECTIONS_MAX = DEFAULT_LIMITS.connections_max
 DELIVER_SECONDS = 5
 DIGEST_SECONDS = 10
 OPERATION_S_MAX = 20.0
