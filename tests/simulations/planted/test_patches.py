@@ -1,6 +1,7 @@
-"""Each planted patch applies to the current code, and changes exactly the definitions that its header lists."""
+"""Each planted patch fits the current code, and changes exactly the definitions that its header lists."""
 
 import ast
+import re
 import shutil
 import subprocess
 import sys
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.simulations.planted.bugs import PatchMalformed, PlantedBug, all_bugs, read_bug
+from keycluster.simulations.planted.bugs import FOLDER, PatchMalformed, PlantedBug, all_bugs, read_bug
 from keycluster.simulations.planted.copies import PACKAGE, PatchFails, apply_patch, package_copy
 from tests.support.git import needs_git
 
@@ -39,6 +40,14 @@ def changes(before: Path, after: Path, path: str) -> set[str]:
     return {f"{path} {name}" for name in old.keys() | new.keys() if old.get(name) != new.get(name)}
 
 
+def applies(patch: Path, folder: Path) -> bool:
+    try:
+        apply_patch(patch.stem, patch.read_text(), folder)
+    except PatchFails:
+        return False
+    return True
+
+
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with package_copy() as folder:
@@ -60,6 +69,29 @@ def test_patch_changes_what_its_head_says(bug: PlantedBug, original: Path, tmp_p
     apply_patch(bug.name, bug.patch, tmp_path)
     changed = [changes(original / PACKAGE, tmp_path / PACKAGE, path) for path in paths]
     assert set().union(*changed) == {f"{place.path} {place.definition}" for place in bug.places}
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(1_200)
+@needs_git
+def test_patches_add_only_names_that_exist(original: Path, tmp_path: Path) -> None:
+    """A patch still applies after a name in its added lines has changed. It then plants a crash instead of its bug.
+
+    One run of mypy checks as many patches as fit together.
+    """
+    waiting = sorted(FOLDER.rglob("*.patch"))
+    command = [sys.executable, "-m", "mypy", "--config-file=", "--cache-dir", tmp_path / "cache", "--package", PACKAGE]
+    command += ["--ignore-missing-imports", "--exclude", "/measurements/"]
+    errors = []
+    while waiting:
+        folder = shutil.copytree(original, tmp_path / "patched", dirs_exist_ok=True)
+        applied = [path for path in waiting if applies(path, folder)]
+        assert applied, f"these don't apply: {[path.name for path in waiting]}"
+        waiting = [path for path in waiting if path not in applied]
+        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+        assert done.returncode in (0, 1), done.stdout + done.stderr
+        errors += re.findall(r"(?m)^.* \[(?:attr-defined|name-defined|call-arg)\]$", done.stdout)
+    assert not errors, "\n".join(errors)
 
 
 def test_there_are_enough_for_all_simulators() -> None:
