@@ -21,8 +21,10 @@ def packages(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def installed(tmp_path_factory, packages):
+def installed(tmp_path_factory, pytestconfig, packages):
     directory = tmp_path_factory.mktemp("site")
+    # On a slow disk this takes minutes, which in a teardown would count against the timeout of whichever test is last.
+    pytestconfig.add_cleanup(lambda: shutil.rmtree(directory))
     site = Site(directory)
     try:
         site.prepare(debian_system(directory / "debian"), packages[1])
@@ -32,7 +34,6 @@ def installed(tmp_path_factory, packages):
         yield site
     finally:
         site.switch_off()
-        shutil.rmtree(directory)
 
 
 @pytest.fixture
