@@ -34,7 +34,7 @@ jobs:
         run: |
           apt-get update
           apt-get install --yes build-essential ca-certificates curl default-jdk-headless git gnupg iproute2 jq maven \
-            bzip2 debootstrap libfaketime openssl procps python3-dev python3-venv systemd
+            bzip2 debootstrap haproxy libfaketime openssl procps python3-dev python3-venv systemd
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v5
         with:
