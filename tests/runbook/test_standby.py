@@ -20,7 +20,9 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 BLOCKS = blocks("sh", PAGES["sites"])
 MAIN, STANDBY = ("a1", "a2", "a3"), ("b1", "b2", "b3")
-OUTAGE = {"KMSInternalException", "ConnectionClosedError", "DeadlineExceeded", "NodesUnreachable"}
+OUTAGE = {"ConnectionClosedError", "DeadlineExceeded", "NodesUnreachable"}
+# boto3 reports its last attempt, which may reach a node that is running, but has no leader or no lease.
+OUTAGE |= {"DependencyTimeoutException", "KeyUnavailableException", "KMSInternalException"}
 
 
 def follow(sites, heading, number=0, *, on=None, main=MAIN, standby=STANDBY, status=0):
