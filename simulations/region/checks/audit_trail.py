@@ -24,7 +24,7 @@ from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
 from keycluster.node.audit.gate import Leave, Released
 from keycluster.node.audit.record import RequestOrigin
-from keycluster.node.audit.spool import Judged
+from keycluster.node.audit.spool import Judged, RecordNotDurable
 from keycluster.node.request_server import RequestServer
 from keycluster.simulations.region.node import ExpectedExit, SimNode
 
@@ -50,7 +50,7 @@ class AuditWatch:
         if node.rotten or ExpectedExit.OLD_DISK in node.excuses:
             self._lossy.add(node.name)
         gate, trail = server.gate, server.trail
-        pass_out, record, note, when_kept = gate.pass_out, gate.record, trail.note, trail.when_kept
+        pass_out, try_record, note, when_kept = gate.pass_out, gate.try_record, trail.note, trail.when_kept
         place = node.name, server.spool.incarnation
         noted: list[tuple[str, int]] = []
         refusals = [""]  # A stack whose top is the spool's error for the responses being sent, or "".
@@ -81,14 +81,16 @@ class AuditWatch:
 
             pass_out(answers, origin, leave, request_ids)
 
-        async def watched_record(event: str, caller: Caller, origin: RequestOrigin) -> None:
+        # Both callers of `note` must begin a list. Otherwise their record would count as sent with an earlier response.
+        async def watched_try_record(event: str, caller: Caller, origin: RequestOrigin) -> RecordNotDurable | None:
             nonlocal noted
             mine = noted = []
-            await record(event, caller, origin)
-            self._leave(place, mine)
+            if (delayed := await try_record(event, caller, origin)) is None:
+                self._leave(place, mine)
+            return delayed
 
         trail.note, trail.when_kept = watched_note, watched_when_kept  # type: ignore[method-assign]
-        gate.pass_out, gate.record = watched_pass_out, watched_record  # type: ignore[method-assign]
+        gate.pass_out, gate.try_record = watched_pass_out, watched_try_record  # type: ignore[method-assign]
 
     def _leave(self, place: tuple[str, str], noted: Iterable[tuple[str, int]]) -> None:
         """Records that the responses with these audit records are being sent."""
