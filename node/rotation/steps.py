@@ -43,7 +43,8 @@ from keycluster.node.seals.sealing import wrap_info
 ACTIVE_NS: Final = 90 * 24 * 3600 * SECOND
 RETIRING_NS: Final = REMEMBERED_NS
 """Time for which a replaced domain key generation is kept. It still decrypts pagination markers and the secrets in
-responses stored for idempotent retries."""
+responses stored for idempotent retries. A due rotation doesn't wait for that time if the region already has
+`GENERATIONS_MAX`, because it may follow a theft. The retry of such a request then fails."""
 
 
 def next_command(state: StateReader, *, now: ClusterTime, keyring: Keyring, entropy: Entropy) -> CommandBody | None:

@@ -9,9 +9,10 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.types import MILLISECOND, SECOND
+from keycluster.cluster.schema.region.rotation import load_generations
+from keycluster.cluster.types import FIRST_GENERATION, MILLISECOND, SECOND
 from keycluster.node.api.sigv4 import SKEW_MINUTES_MAX
-from keycluster.simulations.checkers.history import Call, OutcomeKind
+from keycluster.simulations.checkers.history import Call, History, OutcomeKind
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import CALM_CLIENTS, SimWorkload
 
@@ -23,11 +24,14 @@ LOOK_EVERY_S: Final = 0.02
 SOON_NS: Final = 300 * MILLISECOND
 """The latency limit. A write takes a few round trips and syncs, and a first call also a login: some tens of
 milliseconds in all."""
+_SECRET_WRITES: Final = ("CreateAccessKey", "iam:CreateAccessKey", "sts:AssumeRole", "sts:GetSessionToken")
+"""The workload's writes whose stored responses have a sealed secret."""
 
 
-async def demand_success(region: SimRegion, work: SimWorkload) -> None:
+async def demand_success(region: SimRegion, work: SimWorkload, history: History) -> None:
     """Runs the check once all faults are healed. Findings go to the region's checks."""
     looks = serving = 0
+    with_secrets = {call.request_id for call in history.calls if call.request_id and call.operation in _SECRET_WRITES}
 
     async def look_at_nodes() -> None:
         nonlocal looks, serving
@@ -43,10 +47,12 @@ async def demand_success(region: SimRegion, work: SimWorkload) -> None:
         nursery.cancel_scope.cancel()
     if serving < SERVE_SHARE_MIN * looks:
         region.checks.found(CHECKER, f"all is well, and nodes serve {serving / looks:.0%} of the time")
-    known = _first_answers(calls)
+    known, has_retired = _first_answers(calls), load_generations(region.view())[0].number > FIRST_GENERATION
     for call in calls:
         if call.began < known.get(call.client, 0):
             continue  # Its client was still logging in, or learning the region's time.
+        if has_retired and call.request_id in with_secrets:
+            continue  # A burst of rotations may have retired the domain key of its stored response (`RETIRING_NS`).
         is_answered = call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED)
         if is_answered and (call.returned_ns or 0) - call.invoked_ns <= SOON_NS:
             continue

@@ -370,7 +370,7 @@ class _Run:
             await self._archive.demand_recovered()
         if tenant is not None:
             await demand_keys_in_hsms(tenant, work)
-        await demand_success(region, work)
+        await demand_success(region, work, self._history)
         await demand_ways_out(region, work, random.Random(f"scarcity/{seed}"))
         await self._let_time_pass(region, work, rng)
         if not _is_dead(region) and await demand_recovery(region, work, random.Random(f"recovery/{seed}")):
