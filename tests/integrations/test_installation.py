@@ -73,6 +73,12 @@ def test_the_package_is_compiled_and_has_completions_and_alerts(site: Site) -> N
     assert "compiled=true" in site["a"].run("journalctl --no-pager --unit keycluster")
 
 
+def test_a_spawned_process_can_import_the_command(site: Site) -> None:
+    """`multiprocessing` does that for `test bench`."""
+    spawn = "import runpy; runpy.run_path('/usr/bin/keycluster', run_name='__mp_main__'); print('imported')"
+    assert site["a"].run(f'/usr/lib/keycluster/current/bin/python -c "{spawn}"').strip() == "imported"
+
+
 def test_setup_changes_nothing_on_a_running_node(site: Site) -> None:
     state = "sha256sum /etc/keycluster/*"
     before = main_pid(site, "b"), site["b"].run(state)
