@@ -47,7 +47,8 @@ async def demand_success(region: SimRegion, work: SimWorkload, history: History)
         nursery.cancel_scope.cancel()
     if serving < SERVE_SHARE_MIN * looks:
         region.checks.found(CHECKER, f"all is well, and nodes serve {serving / looks:.0%} of the time")
-    known, has_retired = _first_answers(calls), load_generations(region.view())[0].number > FIRST_GENERATION
+    known, view = _first_answers(calls), region.view()
+    has_retired = view is not None and load_generations(view)[0].number > FIRST_GENERATION
     for call in calls:
         if call.began < known.get(call.client, 0):
             continue  # Its client was still logging in, or learning the region's time.
