@@ -246,7 +246,7 @@ class TrailLookup:
             with trio.move_on_after(REPORT_WAIT_S):
                 await report.running.wait()
 
-        # An account has one cached verification. If that is of other days, neither its verdict nor its failure applies.
+        # An account has one cached verification. If that is of other days, neither its result nor its failure applies.
         is_asked_for = report.days == days
         if report.failure is not None and report.running is None and is_asked_for:
             raise _error_of(report.failure)
