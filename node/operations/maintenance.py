@@ -32,6 +32,7 @@ from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.voids import load_quarantines
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.iam.session_rows import needs_cleanup
+from keycluster.cluster.state_machine.keys.grants import has_left_grants
 from keycluster.cluster.state_machine.keys.imports import expiry_commands
 from keycluster.cluster.state_machine.policy_review import needs_recheck
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
@@ -139,7 +140,9 @@ class Maintenance:
             return []
         ended = [ForgetImportTokens(key.key_id) for _, key in self._due_keys(DueKind.IMPORT_TOKEN, now)]
         view = self._consensus.view
-        has_backlog = needs_cleanup(view) or needs_sweep(view) or releasable_keys(view, limit=1)
+        has_backlog = (
+            needs_cleanup(view) or needs_sweep(view) or has_left_grants(view) or releasable_keys(view, limit=1)
+        )
         ticks = [Tick()] if has_backlog else []  # Each does one batch.
         return [*self._deletions(now), *self._rotations(now), *ended, *ticks]
 

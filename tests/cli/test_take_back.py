@@ -18,6 +18,7 @@ from keycluster.cli.backup.take_back.lost_keys import KeyCopy, LostKey
 from keycluster.cluster.crypto.token import generation_of
 from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
+from keycluster.cluster.state_machine.keys.grants import has_left_grants
 from keycluster.node.archive import rollback
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -118,7 +119,8 @@ async def test_deleted_keys_come_back_under_load_and_another_domain_key(tmp_path
 
             async def are_deleted():
                 await operator.confirm_time(timeout=30)
-                return not region.has("n0", pair) and not region.has("n0", key)
+                view = region.node("n0").member.stores.state.view
+                return not (region.has("n0", pair) or region.has("n0", key) or has_left_grants(view))
 
             await until(are_deleted, every=0.5)
             await patient.run("region domain-key rotate")

@@ -60,7 +60,7 @@ from keycluster.cluster.schema.keys.grants import (
 )
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.limits import check_length, constraint_broken
-from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record, store
+from keycluster.cluster.schema.records import EMPTY_ROW, StateReader, Table, encode_record, store
 from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import KeyId
@@ -363,6 +363,11 @@ def leave_grants(transition: Transition, key: KeyRecord) -> None:
         transition.state.delete(Table.KEY_GRANTS, key_grants_row(key.key_id))
         store(transition.state, Table.KEY_GRANTS, key_grants_row(key.key_id, is_gone=True), left)
         count_bytes(transition.state, key.account, -left.bytes_used)
+
+
+def has_left_grants(state: StateReader) -> bool:
+    """Whether a deleted key still has grants, which `drop_left_grants` would delete."""
+    return bool(state.scan(Table.KEY_GRANTS, prefix=GONE, limit=1))
 
 
 def drop_left_grants(transition: Transition, most: int = GONE_PER_TICK) -> None:

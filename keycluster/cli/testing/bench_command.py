@@ -79,7 +79,7 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
     except ServerFailed as failure:
         raise CommandFailed(str(failure)) from None
     output.table(
-        ["SERVER", "ENCRYPT/S", "PROCESSOR, µs", "CLIENT, µs", "KEYCLUSTER'S RATE TO IT"],
+        ["SERVER", "ENCRYPT/S", "CPU, µs", "CLIENT, µs", "KEYCLUSTER'S RATE TO IT"],
         [
             [row.server, f"{row.per_s:,.0f}", f"{row.processor_us:,.0f}", f"{row.load_us:,.0f}", f"{row.ratio:.2f}"]
             for row in rows
@@ -109,7 +109,7 @@ def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str
             ]
             for row in rows
         ]
-        output.table(["LOAD", "KEYCLUSTER/S", "VAULT/S", "RATIO", "PROCESSOR, µs"], cells, value=None)
+        output.table(["LOAD", "KEYCLUSTER/S", "VAULT/S", "RATIO", "CPU, µs"], cells, value=None)
         print()
         cells = [
             [row.load, f"{row.keycluster_p99_ms:,.1f}", f"{row.vault_p99_ms:,.1f}", f"{row.ratio:.2f}"]
@@ -155,7 +155,7 @@ def _measure(options: argparse.Namespace, output: Output) -> None:
         ]
         for row in result["rows"]
     ]
-    output.table(["WHAT", "YARDSTICK/S", "MEASURED/S", "RATIO", "AIM"], rows, value=result)
+    output.table(["WHAT", "BASELINE/S", "MEASURED/S", "RATIO", "AIM"], rows, value=result)
     if output.json:
         return
     many = result["many_keys"]
@@ -205,7 +205,7 @@ def _print_audit(audit: dict[str, Any], output: Output) -> None:
 def _print_store(store: dict[str, Any], output: Output) -> None:
     print()
     output.table(
-        ["CUSTOM KEY STORE", "YARDSTICK", "MEASURED", "RATIO", "AIM"],
+        ["CUSTOM KEY STORE", "BASELINE", "MEASURED", "RATIO", "AIM"],
         [
             [
                 row["what"],

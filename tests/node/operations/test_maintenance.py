@@ -6,11 +6,12 @@ import pytest
 import trio
 
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.keys.rotation import RotateKeyAutomatically
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.clock import Tick
+from keycluster.cluster.state_machine.keys.grants import GONE_PER_TICK
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.cluster.wire import operations as wire
@@ -18,6 +19,7 @@ from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.operations import maintenance
 from keycluster.node.operations.maintenance import Maintenance
 from tests.support.applying_context import ApplyingContext
+from tests.support.grant_machine import ROOT, GrantMachine
 from tests.support.identity_machine import IdentityMachine
 
 DAY_S = 24 * 3600
@@ -73,6 +75,17 @@ async def test_more_than_a_batch_is_carried_out_batch_by_batch(monkeypatch: pyte
     await maintenance_of(region).look()
     assert [load_key(region.machine.state, KeyId(key)) for key in doomed] == [None] * 8
     assert Table.DUE not in region.machine.rows()
+
+
+async def test_grants_of_a_deleted_key_are_removed_at_the_same_look() -> None:
+    """The key can't be taken back until then, and one tick at each look would take half an hour for 50,000 grants."""
+    region = ApplyingContext(machine := GrantMachine())
+    for _ in range(2 * GONE_PER_TICK):
+        machine.grant(ROOT, "Decrypt")
+    machine.ok(ScheduleKeyDeletion(machine.key_id, 7))
+    machine.pass_time(7 * DAY_S)
+    await maintenance_of(region).look()
+    assert not {Table.GRANTS, Table.KEY_GRANTS} & machine.rows().keys()
 
 
 async def test_node_that_does_not_lead_does_nothing() -> None:
