@@ -154,6 +154,10 @@ class Disk(Protocol):
         """Returns the file's size in bytes, or 0 if it doesn't exist."""
         ...
 
+    def sync(self, path: Path) -> None:
+        """Makes the file's content durable, whichever process wrote it."""
+        ...
+
     def evict(self, path: Path) -> None:
         """Drops the file from the kernel's cache. That releases this process's POSIX locks on it, such as SQLite's."""
         ...

@@ -176,8 +176,17 @@ class CrashDisk:
         file = self._existing(path)
         return 0 if file is None else len(file.content)
 
+    def sync(self, path: Path) -> None:
+        file = self._existing(path)
+        if file is None:
+            raise FileNotFoundError(path)
+        self.sync_file(file)
+
     def evict(self, path: Path) -> None:
-        """Does nothing, because no cache hides simulated damage."""
+        """Drops the writes that a failed sync has left only in the cache. A file with unsynced writes stays cached."""
+        file = self._existing(path)
+        if file is not None and not file.unsynced:
+            file.content[:] = file.durable
 
     def free(self, folder: Path) -> int:
         return ROOMY_BYTES if self.bytes_max is None else max(0, self.bytes_max - self.bytes_used())
@@ -186,10 +195,7 @@ class CrashDisk:
         return ROOMY_BYTES if self.bytes_max is None else self.bytes_max
 
     def rename(self, old: Path, new: Path) -> None:
-        file = self._existing(old)
-        if file is None:
-            raise FileNotFoundError(old)
-        self.sync_file(file)
+        self.sync(old)
         self._step()
         self._files[new] = self._files.pop(old)
         if not self.syncs_lie:
@@ -506,6 +512,9 @@ class MountedDisk:
 
     def size(self, path: Path) -> int:
         return self._live.size(path)
+
+    def sync(self, path: Path) -> None:
+        self._live.sync(path)
 
     def evict(self, path: Path) -> None:
         self._live.evict(path)

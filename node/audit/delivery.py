@@ -314,7 +314,7 @@ class Delivery:
         if number > before.segment:
             packed = self._packed.get(segment.name)
             if packed is None:
-                content = await run(partial(disk.read, segment)) or b""
+                content = await run(partial(self._read_durable, segment))
                 question = PackRequest(self._region, self._node, incarnation, number, content, before.heads)
                 packed = self._packed[segment.name] = await self._pack(question)
                 del content, question
@@ -331,6 +331,18 @@ class Delivery:
                 log.warning("audit records were delivered in a minimal form", records=packed.minimal_records)
         await run(partial(disk.remove, segment))
         self._spool.room.give_back(segment.name)
+
+    def _read_durable(self, segment: Path) -> bytes:
+        """Returns what a segment will also contain after a power cut. Blocking.
+
+        Its last frame may be only in the kernel's cache, because the writer was killed before the sync or the sync
+        failed. Suppose that frame were packed and stored, and the power failed before the announcement. The next run
+        would pack other files, and `audit verify` would report the first ones for ever, because no digest lists them.
+        """
+        with suppress(OSError):  # If the disk no longer syncs, it matters more that the records leave it.
+            self._disk.sync(segment)
+            self._disk.evict(segment)  # Linux keeps the pages of a failed sync, and no later sync writes them.
+        return self._disk.read(segment) or b""
 
     def _forget_ended(self, living: set[str]) -> None:
         """Deletes the `.heads` files (hash chain positions) of exited processes whose segments are all delivered."""

@@ -305,6 +305,13 @@ class RealDisk:
         except FileNotFoundError:
             return 0
 
+    def sync(self, path: Path) -> None:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            sync_file(descriptor)
+        finally:
+            os.close(descriptor)
+
     def evict(self, path: Path) -> None:
         page_cache.evict(os.fsencode(path))
 
@@ -315,11 +322,7 @@ class RealDisk:
         return shutil.disk_usage(folder).total
 
     def rename(self, old: Path, new: Path) -> None:
-        descriptor = os.open(old, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            sync_file(descriptor)
-        finally:
-            os.close(descriptor)
+        self.sync(old)
         old.rename(new)
         _sync_folder(new.parent)
         if old.parent != new.parent:

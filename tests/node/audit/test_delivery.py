@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -196,6 +197,39 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
         if not was_gone:
             break
     assert crashes > 20
+
+
+@pytest.mark.parametrize("has_sync_failed", [False, True])
+async def test_every_stored_file_is_announced_although_a_crash_loses_the_unsynced_end_of_its_segment(
+    has_sync_failed: bool, autojump_clock: Any
+) -> None:
+    """The last frame is only in the kernel's cache: its writer was killed before the sync, or the sync failed."""
+
+    async def power_cut(_files: Sequence[PackedFile]) -> None:
+        raise DiskGone
+
+    synced, unsynced = (encode_frame([msgspec.msgpack.encode(record(1, account))]) for account in ACCOUNTS[:2])
+    for seed in range(12):
+        disk, store, segment = CrashDisk(seed), SimObjectStore(seed), SPOOL / segment_name("a", 1)
+        disk.make_folder(SPOOL)
+        disk.append(segment, 0, synced)
+        disk.syncs_fail_next = int(has_sync_failed)
+        with suppress(OSError):
+            disk.append(segment, len(synced), unsynced, synced=has_sync_failed)
+        assert not await Life(disk, "b", store=store, announce=power_cut).delivery.deliver()
+        disk.crash()
+        later = Life(disk, "c", store=store)
+        assert await later.delivery.deliver()
+        assert set(later.told) == set(store.objects) != set(), seed
+
+
+async def test_records_leave_a_disk_that_can_no_longer_sync(autojump_clock: Any) -> None:
+    disk, store = CrashDisk(1), SimObjectStore(1)
+    disk.make_folder(SPOOL)
+    disk.append(SPOOL / segment_name("a", 1), 0, encode_frame([msgspec.msgpack.encode(record(1, ACCOUNTS[0]))]))
+    disk.fails = True
+    await Life(disk, "b", store=store).delivery.deliver()
+    assert delivered(store).keys() == {("a", ACCOUNTS[0])}
 
 
 @pytest.mark.slow
