@@ -9,11 +9,14 @@ import msgspec
 import trio
 
 from keycluster.cluster.environment import StoredObject
+from keycluster.node.audit.delivery import RETRY_LONGEST_S
+from keycluster.simulations.region.environment.objects import SILENT_S
 
 CHECKER: Final = "digests"
-DIGESTED_S_MAX: Final = 45.0
-"""The time limit for digests. An announcement is retried after 5 s, a digest is due after 10 s, and the leader checks
-every 10 s."""
+DIGESTED_S_MAX: Final = SILENT_S + RETRY_LONGEST_S + 45.0
+"""The time limit for digests. A request that stored a file may hang after the store's outage has ended, and delivery
+backs off before it repeats the request. Then an announcement is retried after 5 s, a digest is due after 10 s, and the
+leader checks every 10 s."""
 POLL_S: Final = 2.0
 
 
