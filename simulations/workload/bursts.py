@@ -13,7 +13,7 @@ import trio
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.workload.aws_api_client import AwsApiClient
-from keycluster.simulations.workload.control_steps import CHANGES
+from keycluster.simulations.workload.control_steps import CHANGES, draw_planned_change
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 
 LOOK_SECONDS: Final = 2.0
@@ -119,8 +119,7 @@ async def repeat(step: StepContext) -> None:
 
 async def twins(step: StepContext) -> None:
     """Sends the same write twice concurrently, each to a random node."""
-    names = [name for name in CHANGES if step.plan.weights.get(name)]
-    request = CHANGES[step.rng.choice(names)](step) if names else None
+    request = draw_planned_change(step)
     if request is None:
         return
     request_id = step.request_id()
@@ -137,10 +136,9 @@ async def misuse_id(step: StepContext) -> None:
     """
     api = step.caller.client.kind
     made = [change for change in step.pool.changes if change.is_made and change.api == api != AwsApiClient.kind]
-    names = [name for name in CHANGES if step.plan.weights.get(name)]
-    if not made or not names:
+    if not made:
         return
-    change, request = step.rng.choice(made), CHANGES[step.rng.choice(names)](step)
+    change, request = step.rng.choice(made), draw_planned_change(step)
     if request is not None and request != change.request:
         await step.ask(request, at=step.node(), request_id=change.request_id)
 

@@ -14,7 +14,7 @@ import trio
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.workload.bursts import LOOK_SECONDS
-from keycluster.simulations.workload.control_steps import CHANGES
+from keycluster.simulations.workload.control_steps import draw_planned_change
 from keycluster.simulations.workload.pool import LastKnownState
 from keycluster.simulations.workload.step_context import StepContext
 
@@ -80,5 +80,4 @@ def _draw(step: StepContext) -> Shape | None:
     key = step.pool.key(step.rng, LastKnownState.ENABLED)
     if key is not None and step.rng.random() < DISABLE_CHANCE:
         return wire.DisableKeyRequest(key_id=key.key_id)
-    names = [name for name in CHANGES if step.plan.weights.get(name)]
-    return CHANGES[step.rng.choice(names)](step) if names else None
+    return draw_planned_change(step)

@@ -142,6 +142,12 @@ CHANGES: Final[dict[str, Draw]] = {
 """The writes, by step name."""
 
 
+def draw_planned_change(step: StepContext) -> Shape | None:
+    """Draws one of the writes that the plan has. The checkers may have no model for those that it leaves out."""
+    names = [name for name in CHANGES if step.plan.weights.get(name)]
+    return CHANGES[step.rng.choice(names)](step) if names else None
+
+
 def _asking(draw: Draw) -> StepFunction:
     async def run(step: StepContext) -> None:
         request = draw(step)

@@ -5,7 +5,7 @@ from typing import Final
 
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape, Tag
-from keycluster.simulations.workload.control_steps import CHANGES
+from keycluster.simulations.workload.control_steps import draw_planned_change
 from keycluster.simulations.workload.pool import AccountPool
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 
@@ -72,7 +72,7 @@ async def _use_request_id(step: StepContext, theirs: AccountPool) -> None:
     change = step.rng.choice(known)
     request: Shape | None = change.request
     if not isinstance(request, wire.CreateKeyRequest | wire.DeleteAliasRequest):
-        request = CHANGES[step.rng.choice(list(CHANGES))](step)
+        request = draw_planned_change(step)
     if request is not None and step.caller.client.sends_ids:
         await step.ask(request, at=step.node(), request_id=change.request_id)
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -292,6 +293,19 @@ async def test_seed_decides_what_is_asked(autojump_clock: trio.testing.MockClock
         said.append([(operation_of(request), request, at) for request, at in world.region.asked])
     assert len(said[0]) > 20
     assert said[0] == said[1]
+
+
+async def test_no_step_makes_a_write_that_the_plan_leaves_out(autojump_clock: trio.testing.MockClock) -> None:
+    """The key model takes rotations for immediate, so the plan of a run with an archive leaves them out."""
+    weights = STEPS | {"rotate_on_demand": 0.0, "trespass": 200.0}
+    world = QuickWorld(replace(EVERY_STEP, weights=weights, accounts=2))
+    async with trio.open_nursery() as nursery:
+        for account in ("111122223333", "444455556666"):
+            caller = replace(world.caller(f"c{account}"), account=account)
+            nursery.start_soon(partial(world.workload.run_client, caller, seconds=60))
+    operations = {call.operation for call in world.history.calls}
+    assert "EnableKeyRotation" in operations
+    assert "RotateKeyOnDemand" not in operations
 
 
 async def test_client_that_begins_anew_draws_no_id_twice(autojump_clock: trio.testing.MockClock) -> None:
