@@ -155,7 +155,7 @@ class Disk(Protocol):
         ...
 
     def sync(self, path: Path) -> None:
-        """Makes the file's content durable, whichever process wrote it."""
+        """Makes the file's content and name durable, whichever process wrote it."""
         ...
 
     def evict(self, path: Path) -> None:

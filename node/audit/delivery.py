@@ -314,7 +314,7 @@ class Delivery:
         if number > before.segment:
             packed = self._packed.get(segment.name)
             if packed is None:
-                content = await run(partial(self._read_durable, segment))
+                content = await run(partial(self._read_synced, segment))
                 question = PackRequest(self._region, self._node, incarnation, number, content, before.heads)
                 packed = self._packed[segment.name] = await self._pack(question)
                 del content, question
@@ -332,16 +332,18 @@ class Delivery:
         await run(partial(disk.remove, segment))
         self._spool.room.give_back(segment.name)
 
-    def _read_durable(self, segment: Path) -> bytes:
-        """Returns what a segment will also contain after a power cut. Blocking.
+    def _read_synced(self, segment: Path) -> bytes:
+        """Syncs a segment and reads it, so that it is packed into the same files after a power cut. Blocking.
 
-        Its last frame may be only in the kernel's cache, because the writer was killed before the sync or the sync
-        failed. Suppose that frame were packed and stored, and the power failed before the announcement. The next run
-        would pack other files, and `audit verify` would report the first ones for ever, because no digest lists them.
+        Its writer may have been killed before it synced the last frame. Suppose that frame were packed and stored, and
+        the power failed before the announcement. The next run would pack other files, and `audit verify` would report
+        the first ones for ever, because no digest lists them.
+
+        On a failing disk that can still happen. There it matters more that the records leave, so a failed sync is
+        ignored, and the segment is read from the kernel's cache, which may have the only good copy.
         """
-        with suppress(OSError):  # If the disk no longer syncs, it matters more that the records leave it.
+        with suppress(OSError):
             self._disk.sync(segment)
-            self._disk.evict(segment)  # Linux keeps the pages of a failed sync, and no later sync writes them.
         return self._disk.read(segment) or b""
 
     def _forget_ended(self, living: set[str]) -> None:

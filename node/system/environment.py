@@ -306,11 +306,8 @@ class RealDisk:
             return 0
 
     def sync(self, path: Path) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            sync_file(descriptor)
-        finally:
-            os.close(descriptor)
+        _sync_content(path)
+        _sync_folder(path.parent)
 
     def evict(self, path: Path) -> None:
         page_cache.evict(os.fsencode(path))
@@ -322,7 +319,7 @@ class RealDisk:
         return shutil.disk_usage(folder).total
 
     def rename(self, old: Path, new: Path) -> None:
-        self.sync(old)
+        _sync_content(old)
         old.rename(new)
         _sync_folder(new.parent)
         if old.parent != new.parent:
@@ -431,6 +428,14 @@ def _write_all(descriptor: int, content: bytes) -> None:
     left = memoryview(content)
     while left:
         left = left[os.write(descriptor, left) :]
+
+
+def _sync_content(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _sync_folder(folder: Path) -> None:

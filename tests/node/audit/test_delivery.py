@@ -6,7 +6,6 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -199,11 +198,8 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
     assert crashes > 20
 
 
-@pytest.mark.parametrize("has_sync_failed", [False, True])
-async def test_every_stored_file_is_announced_although_a_crash_loses_the_unsynced_end_of_its_segment(
-    has_sync_failed: bool, autojump_clock: Any
-) -> None:
-    """The last frame is only in the kernel's cache: its writer was killed before the sync, or the sync failed."""
+async def test_every_stored_file_is_announced_after_a_killed_writer_and_a_power_cut(autojump_clock: Any) -> None:
+    """The writer was killed before it synced the last frame, which the power cut may therefore lose."""
 
     async def power_cut(_files: Sequence[PackedFile]) -> None:
         raise DiskGone
@@ -213,9 +209,7 @@ async def test_every_stored_file_is_announced_although_a_crash_loses_the_unsynce
         disk, store, segment = CrashDisk(seed), SimObjectStore(seed), SPOOL / segment_name("a", 1)
         disk.make_folder(SPOOL)
         disk.append(segment, 0, synced)
-        disk.syncs_fail_next = int(has_sync_failed)
-        with suppress(OSError):
-            disk.append(segment, len(synced), unsynced, synced=has_sync_failed)
+        disk.append(segment, len(synced), unsynced, synced=False)
         assert not await Life(disk, "b", store=store, announce=power_cut).delivery.deliver()
         disk.crash()
         later = Life(disk, "c", store=store)
@@ -223,11 +217,13 @@ async def test_every_stored_file_is_announced_although_a_crash_loses_the_unsynce
         assert set(later.told) == set(store.objects) != set(), seed
 
 
-async def test_records_leave_a_disk_that_can_no_longer_sync(autojump_clock: Any) -> None:
-    disk, store = CrashDisk(1), SimObjectStore(1)
+@pytest.mark.parametrize("can_sync", [True, False])
+async def test_records_leave_a_failing_disk_from_the_kernels_cache(can_sync: bool, autojump_clock: Any) -> None:
+    disk, store, segment = CrashDisk(1), SimObjectStore(1), SPOOL / segment_name("a", 1)
     disk.make_folder(SPOOL)
-    disk.append(SPOOL / segment_name("a", 1), 0, encode_frame([msgspec.msgpack.encode(record(1, ACCOUNTS[0]))]))
-    disk.fails = True
+    disk.append(segment, 0, encode_frame([msgspec.msgpack.encode(record(1, ACCOUNTS[0]))]))
+    disk.open_file(segment).durable[-1] ^= 0xFF
+    disk.fails = not can_sync
     await Life(disk, "b", store=store).delivery.deliver()
     assert delivered(store).keys() == {("a", ACCOUNTS[0])}
 
