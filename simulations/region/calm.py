@@ -52,9 +52,9 @@ async def demand_success(region: SimRegion, work: SimWorkload, history: History)
     for call in calls:
         if call.began < known.get(call.client, 0):
             continue  # Its client was still logging in, or learning the region's time.
-        if has_retired and call.request_id in with_secrets:
-            continue  # A burst of rotations may have retired the domain key of its stored response (`RETIRING_NS`).
         is_answered = call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED)
+        if has_retired and not is_answered and call.operation in _SECRET_WRITES and call.request_id in with_secrets:
+            continue  # A burst of rotations may have retired the domain key of its stored response (`RETIRING_NS`).
         if is_answered and (call.returned_ns or 0) - call.invoked_ns <= SOON_NS:
             continue
         if not (CALM_CLIENTS.get(call.client) and _times_differ(region)):
