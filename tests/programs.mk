@@ -104,7 +104,7 @@ define INSTALL_APP_SERVERS
 rm -rf $(@D)
 micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge python=$* pip
 $(@D)/bin/pip install --quiet --no-compile --require-hashes --requirement runtime.lock
-$(@D)/bin/pip install --quiet --no-compile celery django 'gunicorn[gevent]' packaging uwsgi
+$(@D)/bin/pip install --quiet --no-compile 'celery[redis]' django 'gunicorn[gevent]' packaging uwsgi
 @touch $@
 endef
 

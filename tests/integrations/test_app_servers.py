@@ -13,8 +13,9 @@ import pytest
 
 from keycluster import SyncKeyClient
 from tests.support.paths import TESTS
-from tests.support.programs import prefix_of
+from tests.support.programs import prefix_of, program
 from tests.support.region.dev_region import dev_region
+from tests.support.waiting import wait_for
 
 GUNICORN = "gunicorn django_app --bind fd://{fd} --workers 2 --timeout 120"
 UWSGI = "uwsgi --module django_app --http-socket fd://{fd} --master --processes 2 --die-on-term --need-app"
@@ -67,8 +68,7 @@ def test_no_request_fails_when_the_node_is_killed(region, python, server, tmp_pa
     node, opener = region.node("n1"), urllib.request.build_opener(urllib.request.ProxyHandler({}))
     shutil.copy(TESTS / "support/integrations/django_app.py", tmp_path)
     (tmp_path / "patch.py").write_text("from gevent import monkey; monkey.patch_all()")
-    for name in ("queue", "results"):
-        (tmp_path / name).mkdir()
+    (tmp_path / "results").mkdir()
     variables = {
         "PATH": str(prefix_of(python) / "bin"),
         "PYTHONPATH": str(TESTS.parent),
@@ -85,6 +85,10 @@ def test_no_request_fails_when_the_node_is_killed(region, python, server, tmp_pa
         return nodes
 
     with ExitStack() as stack:
+        if server == "celery":
+            broker = [program("valkey-server"), "--port", "0", "--unixsocket", "broker", "--save", ""]
+            stack.enter_context(running(broker, cwd=tmp_path))
+            wait_for((tmp_path / "broker").exists)
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         for line in SERVERS[server]:
             command = line.format(fd=listener.fileno()).split()

@@ -22,8 +22,8 @@ client = SyncKeyClient.from_endpoints(os.environ["KEYCLUSTER_ENDPOINTS"], az=os.
 signer = load_private_key(client, "alias/signer")  # A call before the server forks.
 assert "uwsgi" not in sys.modules or threading.active_count() == 1, "a thread could make a forked worker hang"
 
-celery = Celery(broker="filesystem://", backend=f"file://{os.getcwd()}/results")
-celery.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "polling_interval": 0.05}
+# Celery's file system broker won't do: the worker can take a message's file before it is written, and then exits.
+celery = Celery(broker=f"redis+socket://{os.getcwd()}/broker", backend=f"file://{os.getcwd()}/results")
 celery.conf.worker_prefetch_multiplier = 0
 
 
