@@ -31,6 +31,8 @@ API_HOST = "kubernetes.default.svc"
 ENTRYPOINT = [sys.executable, "-m", "keycluster"]
 PATH = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 UNSHARE = ["unshare", "--mount", "--propagation=private", "--pid", "--fork", "--kill-child", "--mount-proc"]
+VOLUME_ROOTS = ("/run/", "/var/run/", "/var/lib/", "/var/tmp/")
+"""A container's volumes hide what the host has in these directories."""
 CLONE_NEWNET = 0x40000000
 WAIT_S_MAX = 120
 
@@ -173,7 +175,7 @@ class Pod:
         script = [f"mount -n -t tmpfs -o mode=755 none {path}" for path in ("/run", "/var/lib")]
         for mount in self.container["volumeMounts"]:
             source, target = shlex.quote(str(self._volumes[mount["name"]])), mount["mountPath"]
-            assert target.startswith(("/run/", "/var/run/", "/var/lib/", "/var/tmp"))
+            assert f"{target}/".startswith(VOLUME_ROOTS)
             mode = "ro" if mount.get("readOnly") else "rw"
             script += [f"mkdir -p {target}", f"mount -n -o bind,{mode} {source} {target}"]
         for name in ("hosts", "nsswitch.conf"):
@@ -291,6 +293,7 @@ def pod_runner(plane, namespace, directory):
                 while (ready := select.select(other, [], [], WAIT_S_MAX)[0]) and (data := ready[0].recv(65_536)):
                     other[ready[0]].sendall(data)
 
+    assert not sys.executable.startswith(VOLUME_ROOTS), f"pods can't see a checkout in {VOLUME_ROOTS}: move it"
     directory.mkdir()
     with ExitStack() as stack:
         switch = Network()
