@@ -101,4 +101,6 @@ def test_duckdb_counts_each_record_once(shell):
     for path in list(trail.glob("*/CloudTrail/**/*.json.gz")):
         shutil.copy(path, path.with_name(f"again-{path.name}"))
     [query] = recipe.scripts
-    assert re.search(r"user/mallory +│ ListKeys +│ +3 │ +3 │", shell.run(query))
+    table = shell.run(query)
+    assert re.search(r"user/mallory +│ ListKeys +│ +3 +│ +3 +│", table), table
+    assert re.search(r":root +│ CreateUser +│ +\d+ +│ +0 +│", table), table
