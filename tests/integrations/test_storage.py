@@ -161,7 +161,7 @@ def test_parquet(shell):
         settings = pe.DecryptionConfiguration(cache_lifetime=timedelta(milliseconds=1))
         def read_with_one_factory():
             properties = factory.file_decryption_properties(connection, settings)
-            return pq.read_table("old.parquet", decryption_properties=properties)
+            return pq.ParquetFile("old.parquet", decryption_properties=properties).read(use_threads=False)
         read("old.parquet")
         read_with_one_factory()
         disable()
