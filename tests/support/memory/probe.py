@@ -13,12 +13,15 @@ import threading
 import tracemalloc
 from pathlib import Path
 
+import msgspec
+
 from tests.support.memory import small_caches
 from tests.support.memory.cache_sizes import cache_sizes
 
 DESCRIPTORS = "open files"
 MALLOC = "malloc"
 OWN_FILES = (__file__, str(Path(__file__).with_name("probed.py")), tracemalloc.__file__)
+OTHER_KEYS = msgspec.msgpack.encode({str(number): None for number in range(10_000)})
 
 
 class _MallocInfo(ctypes.Structure):
@@ -41,6 +44,9 @@ def allocations() -> dict[str, int]:
     """Returns the live bytes that each line has allocated since `start`, those of malloc, and the open files."""
     # The interpreter's attribute cache keeps up to 4,096 of the strings that `getattr` was called with.
     (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
+    # msgspec caches 512 decoded dictionary keys. A request server's reports have a new one for each spool segment,
+    # which would look like a leak until the cache is full, so other keys displace them.
+    msgspec.msgpack.decode(OTHER_KEYS)
     gc.collect()
     heap = _mallinfo()
     found = {
