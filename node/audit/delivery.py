@@ -337,7 +337,7 @@ class Delivery:
 
         Its writer may have been killed before it synced the last frame. Suppose that frame were packed and stored, and
         the power failed before the announcement. The next run would pack other files, and `audit verify` would report
-        the first ones for ever, because no digest lists them.
+        the first ones every time, because no digest lists them.
 
         On a failing disk that can still happen. There it matters more that the records leave, so a failed sync is
         ignored, and the segment is read from the kernel's cache, which may have the only good copy.
