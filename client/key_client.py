@@ -92,8 +92,11 @@ class KeyClient(RegionOperations):
     Any number of tasks on the event loop that opened it may call it concurrently; their requests are batched. Every
     call can be cancelled, and returns or raises within its `timeout`. If a node fails, the call fails over to another
     one. Retried writes are idempotent. To guarantee that, a write without a response is retried for at most two
-    minutes, however long its `timeout` is. Every key argument accepts an id, an ARN, an alias or an alias ARN.
-    An error response is raised as a `KmsError`; see `keycluster.errors`.
+    minutes, however long its `timeout` is. An error response is raised as a `KmsError`; see `keycluster.errors`.
+
+    Key arguments accept an id, an ARN, an alias or an alias ARN. The operators' methods `promote_replica`,
+    `drop_replica`, `readmit_replica`, `accept_single_copy` and `take_back_key` find a key in any account, and need
+    its id.
     """
 
     def __init__(

@@ -57,7 +57,10 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         failover_regions: Sequence[Endpoints] = (),
         user_agent: str = "",
     ) -> None:
-        """Takes the arguments of `KeyClient` and raises the same errors. Opens no connection and starts no thread."""
+        """Takes the arguments of `KeyClient`, except `follows` and `surroundings`, and raises the same errors.
+
+        Opens no connection and starts no thread.
+        """
         # Read once: a forked worker may have changed its user or its working directory.
         connect = {
             one.ca_file: environment.connect_by(one.ca_file)

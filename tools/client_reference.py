@@ -134,11 +134,15 @@ def _client(client: ast.ClassDef) -> Iterator[str]:
 
 def _function(function: Function, title: str) -> Iterator[str]:
     arguments = function.args
-    positional = [argument for argument in arguments.args if argument.arg not in ("self", "cls")]
+    positional = [one for one in (*arguments.posonlyargs, *arguments.args) if one.arg not in ("self", "cls")]
     defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
     lines = [*map(_parameter, positional, defaults)]
+    if arguments.posonlyargs:
+        lines.insert(len(lines) - len(arguments.args), "/")
     if arguments.kwonlyargs:
         lines += ["*", *map(_parameter, arguments.kwonlyargs, arguments.kw_defaults)]
+    if arguments.kwarg:
+        lines.append(f"**{_parameter(arguments.kwarg, None)}")
     listed = "".join(f"\n    {line}," for line in lines) + ("\n" if lines else "")
     keyword = "async def" if isinstance(function, ast.AsyncFunctionDef) else "def"
     yield f"### {title}\n\n```text\n{keyword} {function.name}({listed}) -> {_source(function.returns)}\n```\n"
@@ -191,8 +195,9 @@ def _type(kind: ast.ClassDef) -> Iterator[str]:
 
 def _errors(source: str) -> Iterator[str]:
     yield (
-        "## Errors\n\nAll errors derive from `KeyclusterError`. An error response from a node is a `KmsError`, whose "
-        "subclasses have AWS's\nnames, such as `NotFoundException`. The client itself raises these:\n"
+        "## Errors\n\nThe errors in `keycluster.errors` derive from `KeyclusterError`; those in `keycluster.hsm` "
+        "don't. An error response from\na node is a `KmsError`, whose subclasses have AWS's names, such as "
+        "`NotFoundException`. The client itself raises these:\n"
     )
     rows = ["| error | derives from | meaning |\n| --- | --- | --- |\n"]
     for node in ast.parse(source).body:
