@@ -230,7 +230,7 @@ METRICS: Final = (
     ),
     _one(
         "cluster_time_ahead_seconds",
-        "Cluster time minus the median of the voters' clocks. Above 60, the clocks are slow or were fast",
+        "Cluster time minus the median of the voters' clocks, at least 0. Above 60, the clocks are slow or were fast",
         lambda seen: seen.time_ahead_s,
     ),
     _one(
@@ -277,7 +277,7 @@ METRICS: Final = (
     ),
     _one(
         "audit_spool_failing",
-        "1 if the node can't store audit records and therefore serves no requests",
+        "1 if the node can't store audit records, or their disk has under 64 MiB free. It rejects accounts' requests",
         lambda seen: bool(seen.server.room.trouble),
     ),
     _one(

@@ -123,7 +123,11 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         lambda now: now.key_store_keys,
     ),
     _gauge("keys_in_one_az", "Those of the keys that aren't known to be in two AZs", lambda now: now.keys_in_one_az),
-    _gauge("application_objects", "Application keys and certificates", lambda now: now.application_objects),
+    _gauge(
+        "application_objects",
+        "Application keys, certificates, public keys and data objects",
+        lambda now: now.application_objects,
+    ),
     _gauges(
         "objects",
         f"Objects on this member, by kind: {', '.join(f'`{kind}`' for kind in Counted)}",
