@@ -233,7 +233,7 @@ def _require_release(options: argparse.Namespace, simulator: "Simulator") -> Non
     from keycluster.simulations.runs import Simulator, SpecMalformed
 
     if simulator is not Simulator.REGION or options.on is not None:
-        raise CommandFailed("--before is for --region, on this machine")
+        raise CommandFailed("--before is for --whole-region, on this machine")
     try:
         older_release(os.path.abspath(options.before))
     except SpecMalformed as error:
