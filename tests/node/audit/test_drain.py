@@ -1,5 +1,6 @@
 """Real nodes that stop or are removed: their records are delivered and signed, or `audit verify` reports the gap."""
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -54,6 +55,15 @@ async def answer(region: RegionInProcess, name: str, count: int) -> None:
 async def remove(region: RegionInProcess, name: str, *, at: str) -> None:
     await region.remove(name, at=at)
     await region.until(lambda: load_member(view_of(region, at), NodeId(name)).state is MemberState.REMOVED)
+
+
+async def until_listening(address: str) -> None:
+    host, port = address.split(":")
+    with trio.fail_after(10):
+        while True:
+            with suppress(OSError):
+                return await (await trio.open_tcp_stream(host, int(port))).aclose()
+            await trio.sleep(0.05)
 
 
 async def signed_trail(region: RegionInProcess, folder: Path, *, at: str) -> Report:
@@ -151,8 +161,8 @@ async def test_drained_node_serves_again_while_its_removal_waits(
         await region.kill(failing)
         await region.until(serves)
         blocked.unlink()
-        host, port = region.config(leaving).aws.listen.split(":")
-        await (await trio.open_tcp_stream(host, int(port))).aclose()
+        # The lease counts again before the ports are open. The node reports that it is ready only after both.
+        await until_listening(region.config(leaving).aws.listen)
         await answer(region, leaving, 3)
         await region.start(failing)
         await region.failure_of(leaving)
