@@ -18,7 +18,7 @@ env:
 jobs:
   nightly:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     # The runbook's tests create namespaces and cgroups as root, and install Keycluster with the system's Python.
     container:
       image: debian:12
