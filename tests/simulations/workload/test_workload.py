@@ -32,6 +32,7 @@ from keycluster.simulations.workload.workload import Workload
 from tests.support.node.region_in_process import region_in_process
 from tests.support.simulations.workload.quick_region import ARN, NODES, QuickApiClient, QuickRegion, QuickWorld
 from tests.support.simulations.workload.real_region import RealClients
+from tests.support.waiting import until
 
 ENCRYPT = wire.EncryptRequest(key_id="k0", plaintext=b"p")
 EVERY_STEP = replace(
@@ -351,20 +352,23 @@ async def test_workload_on_real_nodes(tmp_path: Path) -> None:
             async with clients.caller(f"c{number}", aws=number < EVERY_STEP.aws_clients) as caller:
                 await workload.run_client(caller)
 
+        def is_covered() -> bool:
+            done = [call for call in history.calls if call.is_ok]
+            operations, nodes = {call.operation for call in done}, {call.node for call in done}
+            basic = {"Encrypt", "Decrypt", "CreateKey", "DisableKey", "DescribeKey"}
+            return len(operations) > 20 and operations >= basic and nodes >= {"n0", "n1", "n2"}
+
         async with trio.open_nursery() as nursery:
             for number in range(EVERY_STEP.clients):
                 nursery.start_soon(client, number)
-            await trio.sleep(4.0)  # This is the duration of the work, not a wait for a condition.
+            await trio.sleep(4.0)  # The least duration of the work. A busy machine needs longer to cover the same.
+            await until(is_covered, seconds_max=60, every=0.1)
             workload.stop()
         async with clients.caller("visitor") as caller:
             assert await workload.prove_alive(caller, seconds=5.0)
             await workload.last_look(caller, nodes=("n0", "n1", "n2"), blobs_max=40)
     assert not workload.shared.failures
     assert not check_currency(history)
-    done = Counter(call.operation for call in history.calls if call.is_ok)
-    assert min(done[name] for name in ("Encrypt", "Decrypt", "CreateKey", "DisableKey", "DescribeKey")) > 0
-    assert len(done) > 20
-    assert {call.node for call in history.calls if call.is_ok} >= {"n0", "n1", "n2"}
 
 
 def test_chosen_request_id_is_given_out_once() -> None:
