@@ -6,7 +6,7 @@
         await region.all_serve()
         key = await region.create_key("n1")
 
-Waits are driven by the nodes' own steps (`until`) and have deadlines. Nothing sleeps.
+Waits for the region's state are driven by the nodes' own steps (`until`) and have deadlines.
 """
 
 import os
@@ -50,6 +50,7 @@ from keycluster.node.storage.data_directory import lock_data, open_stores
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 from tests.support.ports import free_address, free_port
+from tests.support.waiting import until
 
 ACCOUNT = AccountId("123456789012")
 ACCESS_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE12", "secretsecretsecretsecret")
@@ -78,11 +79,22 @@ class Running:
     """A started node, and the exception that stopped it, if any."""
 
     node: WatchedNode
+    environment: Environment
     close: Callable[[], None]
     stop: trio.Event
     scope: trio.CancelScope
     ended: trio.Event
     failure: BaseException | None = None
+
+    async def gone(self) -> None:
+        """Waits until the node has ended and nothing writes its files any more.
+
+        A node doesn't wait for its writes to an object store (`RealDisk`'s `abandons`). A real node's threads end with
+        its process, but here they would go on while the test copies or moves the directory.
+        """
+        await self.ended.wait()
+        disks = (self.environment.objects_disk, self.environment.archive_disk)
+        await until(lambda: not any(disk.statistics().borrowed_tokens for disk in disks), seconds_max=UNTIL_S)
 
 
 class RegionInProcess:
@@ -141,15 +153,16 @@ class RegionInProcess:
                 file.write_text(write_config(self._configs[name]))
             self._configs[name] = load_config(file)
         config = self._configs[name]
+        environment = self.environments.get(name) or real_environment()
         node, close = await trio.to_thread.run_sync(
             self._open,
             config,
-            self.environments.get(name) or real_environment(),
+            environment,
             replace(THIS_RELEASE, versions=self.versions.get(name, THIS_RELEASE.versions)),
             file,
         )
         node.member.on_step = self._step
-        running = Running(node, close, trio.Event(), trio.CancelScope(), trio.Event())
+        running = Running(node, environment, close, trio.Event(), trio.CancelScope(), trio.Event())
         self.running[name] = running
         await self._nursery.start(self._run, running)
 
@@ -174,19 +187,19 @@ class RegionInProcess:
         """Stops a node abruptly, without transferring leadership or notifying its peers."""
         running = self.running.pop(name)
         running.scope.cancel()
-        await running.ended.wait()
+        await running.gone()
 
     async def stop(self, name: str) -> None:
         """Stops a node gracefully, as SIGTERM does."""
         running = self.running.pop(name)
         running.stop.set()
-        await running.ended.wait()
+        await running.gone()
 
     async def failure_of(self, name: str) -> BaseException:
         """Waits for a node to fail, and returns its exception."""
         running = self.running[name]
         with trio.fail_after(UNTIL_S):
-            await running.ended.wait()
+            await running.gone()
         del self.running[name]
         assert running.failure is not None, f"{name} ended in peace"
         return running.failure

@@ -1,0 +1,33 @@
+"""What tests rely on when they stop a node of a `RegionInProcess`."""
+
+import threading
+
+import pytest
+import trio
+import trio.testing
+
+from tests.support.node.region_in_process import UNTIL_S, RegionInProcess, region_in_process
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", [RegionInProcess.stop, RegionInProcess.kill])
+async def test_an_abandoned_write_does_not_outlive_its_node(tmp_path, end):
+    may_finish, finished = threading.Event(), threading.Event()
+
+    def write():
+        may_finish.wait(UNTIL_S)
+        finished.set()
+
+    async def release_after(ended):
+        await ended.wait()
+        await trio.testing.wait_all_tasks_blocked()
+        may_finish.set()
+
+    async with region_in_process(tmp_path) as region, trio.open_nursery() as nursery:
+        await region.found("n0")
+        running = region.running["n0"]
+        with trio.move_on_after(0.1):
+            await running.environment.objects_disk.run(write)
+        nursery.start_soon(release_after, running.ended)
+        await end(region, "n0")
+        assert finished.is_set()
