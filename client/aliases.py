@@ -1,4 +1,4 @@
-"""Turns a key argument into a form that the operation accepts: an alias into an ARN, or either into an id."""
+"""Resolves aliases for the operations in which AWS accepts only a key's id or ARN."""
 
 from typing import Final
 
@@ -17,20 +17,16 @@ PERMISSIONS_TEXT: Final = (
 )
 
 
-def needs_resolving(operation: Operation[R], request: Shape) -> bool:
+def needs_lookup(operation: Operation[R], request: Shape) -> bool:
     key = getattr(request, operation.id_field)
-    return isinstance(key, str) and (is_alias(key) or (not operation.takes_arn and key.startswith("arn:")))
+    return isinstance(key, str) and is_alias(key)
 
 
-async def resolve_and_call(client: Operations, operation: Operation[R], request: Shape, timeout: float) -> R:
-    """Looks an alias up once, so that all attempts act on the same key. `timeout` covers both steps."""
+async def call_with_alias(client: Operations, operation: Operation[R], request: Shape, timeout: float) -> R:
+    """Looks the alias up once, so that all attempts act on the same key. `timeout` covers both steps."""
     deadline = anyio.current_time() + timeout
-    key = getattr(request, operation.id_field)
-    if is_alias(key):
-        key = await resolve_alias(client, key, timeout=timeout)
-    if not operation.takes_arn:
-        key = key.rpartition("/")[2]
-    request = msgspec.structs.replace(request, **{operation.id_field: key})
+    arn = await resolve_alias(client, getattr(request, operation.id_field), timeout=timeout)
+    request = msgspec.structs.replace(request, **{operation.id_field: arn})
     return await client._call(operation, request, deadline - anyio.current_time())
 
 

@@ -25,8 +25,6 @@ class Operation(Generic[R]):
     """Whether this is a write. Writes carry a request id, which makes retries idempotent."""
     id_field: str = ""
     """The request field, if any, in which a node accepts a key's id or ARN, but no alias."""
-    takes_arn: bool = True
-    """False for the operators' operations, which find a key in any account and accept only its id."""
 
 
 def reading(name: str, response: type[R], id_field: str = "") -> Operation[R]:
@@ -34,9 +32,9 @@ def reading(name: str, response: type[R], id_field: str = "") -> Operation[R]:
     return Operation(name, msgspec.msgpack.Decoder(response), is_change=False, id_field=id_field)
 
 
-def changing(name: str, response: type[R], id_field: str = "", *, takes_arn: bool = True) -> Operation[R]:
+def changing(name: str, response: type[R], id_field: str = "") -> Operation[R]:
     """Declares a write operation."""
-    return Operation(name, msgspec.msgpack.Decoder(response), is_change=True, id_field=id_field, takes_arn=takes_arn)
+    return Operation(name, msgspec.msgpack.Decoder(response), is_change=True, id_field=id_field)
 
 
 class Calls:

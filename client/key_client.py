@@ -14,7 +14,7 @@ from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from keycluster.client.aliases import needs_resolving, resolve_and_call
+from keycluster.client.aliases import call_with_alias, needs_lookup
 from keycluster.client.bulk import CONCURRENCY, AsyncResults, ItemReader, Workers, check_arguments
 from keycluster.client.calls import Calls, Operation, R
 from keycluster.client.credentials import CredentialProvider, Credentials
@@ -64,8 +64,8 @@ class RegionOperations(Operations):
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
-        if operation.id_field and needs_resolving(operation, request):
-            return resolve_and_call(self, operation, request, seconds)
+        if operation.id_field and needs_lookup(operation, request):
+            return call_with_alias(self, operation, request, seconds)
         if self._failover is not None:
             return self._failover.call(operation, request, seconds)
         return self._region.call(operation, request, timeout=seconds, only_at=self._only_at)
@@ -94,7 +94,9 @@ class KeyClient(RegionOperations):
     one. Retried writes are idempotent. To guarantee that, a write without a response is retried for at most two
     minutes, however long its `timeout` is. An error response is raised as a `KmsError`; see `keycluster.errors`.
 
-    Key arguments accept an id, an ARN, an alias or an alias ARN.
+    Key arguments accept an id, an ARN, an alias or an alias ARN. The operators' methods `promote_replica`,
+    `drop_replica`, `readmit_replica`, `accept_single_copy` and `take_back_key` find a key in any account, and need
+    its id.
     """
 
     def __init__(

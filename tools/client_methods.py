@@ -136,8 +136,6 @@ def _constant(api: Api, operation: Operation) -> str:
     response = f"{_module(operation)}.{operation.title}Response"
     given = _arguments(api, operation) if operation.is_aws else _own_arguments(operation)
     id_field = "".join(f', "{one.name}"' for one in given if one.name in KEY_FIELDS and not operation.aliases)
-    if id_field and not operation.is_aws and operation.plane is Plane.OPERATOR:
-        id_field += ", takes_arn=False"
     return f'_{operation.function.upper()} = {kind}("{operation.name}", {response}{id_field})'
 
 

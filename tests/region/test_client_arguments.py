@@ -59,14 +59,6 @@ def test_a_key_is_managed_by_its_alias(client):
         client.disable_key(key_id="alias/missing")
 
 
-def test_an_operator_names_a_key_in_any_form(client):
-    key = client.create_key(multi_region=True).key_metadata
-    client.create_alias(alias_name="alias/promoted", target_key_id=key.key_id)
-    alias_arn = key.arn.replace(f"key/{key.key_id}", "alias/promoted")
-    for form in (key.key_id, key.arn, "alias/promoted", alias_arn):
-        assert client.promote_replica(key_id=form).key_id == key.arn
-
-
 @pytest.mark.parametrize("lookup", ["kms:ListAliases", "kms:ListKeys"])
 def test_an_alias_needs_one_of_two_permissions(region, client, lookup):
     name = lookup.removeprefix("kms:")
