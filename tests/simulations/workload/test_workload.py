@@ -1,6 +1,7 @@
 """The workload's clients record a complete, ordered and accurate history. No checker runs here."""
 
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -352,9 +353,11 @@ async def test_workload_on_real_nodes(tmp_path: Path) -> None:
             async with clients.caller(f"c{number}", aws=number < EVERY_STEP.aws_clients) as caller:
                 await workload.run_client(caller)
 
-        def is_covered() -> bool:
+        def succeeded() -> tuple[set, set]:
             done = [call for call in history.calls if call.is_ok]
-            operations, nodes = {call.operation for call in done}, {call.node for call in done}
+            return {call.operation for call in done}, {call.node for call in done}
+
+        def is_covered(operations: set, nodes: set) -> bool:
             basic = {"Encrypt", "Decrypt", "CreateKey", "DisableKey", "DescribeKey"}
             return len(operations) > 20 and operations >= basic and nodes >= {"n0", "n1", "n2"}
 
@@ -362,13 +365,16 @@ async def test_workload_on_real_nodes(tmp_path: Path) -> None:
             for number in range(EVERY_STEP.clients):
                 nursery.start_soon(client, number)
             await trio.sleep(4.0)  # The least duration of the work. A busy machine needs longer to cover the same.
-            await until(is_covered, seconds_max=60, every=0.1)
+            with suppress(TimeoutError):  # Coverage is asserted last, because the other checks would name the cause.
+                await until(lambda: is_covered(*succeeded()), seconds_max=60, every=0.1)
+            coverage = succeeded()
             workload.stop()
         async with clients.caller("visitor") as caller:
             assert await workload.prove_alive(caller, seconds=5.0)
             await workload.last_look(caller, nodes=("n0", "n1", "n2"), blobs_max=40)
     assert not workload.shared.failures
     assert not check_currency(history)
+    assert is_covered(*coverage), coverage
 
 
 def test_chosen_request_id_is_given_out_once() -> None:
