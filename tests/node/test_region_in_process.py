@@ -11,7 +11,8 @@ from tests.support.node.region_in_process import UNTIL_S, RegionInProcess, regio
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [RegionInProcess.stop, RegionInProcess.kill])
-async def test_an_abandoned_write_does_not_outlive_its_node(tmp_path, end):
+@pytest.mark.parametrize("disk", ["objects_disk", "archive_disk"])
+async def test_an_abandoned_write_does_not_outlive_its_node(tmp_path, end, disk):
     may_finish, finished = threading.Event(), threading.Event()
 
     def write():
@@ -27,7 +28,7 @@ async def test_an_abandoned_write_does_not_outlive_its_node(tmp_path, end):
         await region.found("n0")
         running = region.running["n0"]
         with trio.move_on_after(0.1):
-            await running.environment.objects_disk.run(write)
+            await getattr(running.environment, disk).run(write)
         nursery.start_soon(release_after, running.ended)
         await end(region, "n0")
         assert finished.is_set()

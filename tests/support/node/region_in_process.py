@@ -388,6 +388,8 @@ async def region_in_process(
             yield region
             for running in region.running.values():
                 running.scope.cancel()
+            for running in list(region.running.values()):
+                await running.gone()
 
 
 async def endpoints_of(region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY) -> Endpoints:
