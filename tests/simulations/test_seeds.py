@@ -15,6 +15,8 @@ from keycluster.cluster.types import SECOND
 from keycluster.simulations.campaign.pool import Job, JobResult, Pool
 from keycluster.simulations.campaign.totals import USES, WRITES
 from keycluster.simulations.campaign.worker import MODULES
+from keycluster.simulations.faults import FaultKind
+from keycluster.simulations.region.live_damage import EVERY_SEEDS
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 
 LIMIT_S = 100.0
@@ -50,6 +52,10 @@ def demand_nothing_found(done: list[JobResult]) -> None:
         again = f"keycluster test simulate --{spec.simulator.value} --seed {spec.seed} --time {spec.time_ns // SECOND}"
         told = "\n".join(f"{failure.checker}: {failure.message}" for failure in failures)
         assert not failures, f"seed {spec.seed} failed; again: {again}\n{told}"
+        if one.report.faults[FaultKind.LIVE_DAMAGE.value]:
+            # Such a run has no workload, and so counts no operations. Its fault is counted only once its own client
+            # has finished its calls.
+            continue
         assert succeeded(one.report, WRITES), f"seed {spec.seed}: no write succeeded; again: {again}"
         assert succeeded(one.report, USES), f"seed {spec.seed}: no use succeeded; again: {again}"
 
@@ -61,6 +67,14 @@ def test_fixed_seeds_find_nothing(these: Set) -> None:
     done = runs(these.simulator, first=1, count=these.fixed, time_s=these.time_s)
     demand_nothing_found(done)
     assert sum(one.report.faults.total() for one in done) > 0
+
+
+@pytest.mark.slow
+def test_a_seed_with_live_damage_finds_nothing() -> None:
+    """New seeds hit such a run only on some nights."""
+    [one] = runs(Simulator.REGION, first=EVERY_SEEDS - 1, count=1, time_s=3)
+    assert one.report.faults == {FaultKind.LIVE_DAMAGE.value: 1}
+    demand_nothing_found([one])
 
 
 @pytest.mark.nightly
