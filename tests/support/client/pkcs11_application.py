@@ -154,13 +154,13 @@ class Application:
 
 
 @contextmanager
-def application(credentials, *, timeout_s=20, **options):
+def application(credentials, **options):
     """Yields an application whose library runs in a thread. On exit it disconnects, as a program that crashes does."""
     ours, theirs = socket.socketpair()
     ours.settimeout(60)
     warnings = []
     with (
-        HsmClient(read_credentials(credentials), timeout_s=timeout_s) as client,
+        HsmClient(read_credentials(credentials)) as client,
         theirs,
         theirs.makefile("rb") as source,
     ):

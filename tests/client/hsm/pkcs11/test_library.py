@@ -304,17 +304,17 @@ def test_a_signature_survives_the_death_of_its_member_and_blocks_no_other_thread
 
 
 @pytest.mark.nightly
-def test_a_session_outlives_an_outage_of_all_members(members, credentials):
-    with application(credentials, timeout_s=1) as app:
-        session = app.log_in()
-        _, key = app.generate_pair(session)
-        for place in members.places:
-            members.kill(place)
-        app.sign_init(session, CKM.ECDSA, key)
-        assert app.code("sign", session, bytes(32), 64) is CKR.DEVICE_ERROR
-        assert "no member" in app.warnings[-1]
-        for place in members.places:
-            members.start(place)
-        for place in members.places:
-            members.wait_until_serving(place)
-        assert len(app.signature(session, key)) == 64
+def test_a_session_outlives_an_outage_of_all_members(members, app):
+    """Waits out the whole timeout, because a shorter one would also limit the logins, which hash the password."""
+    session = app.log_in()
+    _, key = app.generate_pair(session)
+    for place in members.places:
+        members.kill(place)
+    app.sign_init(session, CKM.ECDSA, key)
+    assert app.code("sign", session, bytes(32), 64) is CKR.DEVICE_ERROR
+    assert "no member" in app.warnings[-1]
+    for place in members.places:
+        members.start(place)
+    for place in members.places:
+        members.wait_until_serving(place)
+    assert len(app.signature(session, key)) == 64
