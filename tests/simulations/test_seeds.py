@@ -46,7 +46,10 @@ def succeeded(report: SeedReport, operations: Iterable[str]) -> int:
 
 
 def demand_nothing_found(done: list[JobResult]) -> None:
-    """Asserts that the runs have no findings and did some work. The final checks, at least, produce writes."""
+    """Asserts that the runs have no findings, and that those with a workload did some work.
+
+    A workload's final checks, at least, produce writes.
+    """
     for one in done:
         spec, failures = one.report.spec, one.report.failures
         again = f"keycluster test simulate --{spec.simulator.value} --seed {spec.seed} --time {spec.time_ns // SECOND}"
@@ -73,8 +76,8 @@ def test_fixed_seeds_find_nothing(these: Set) -> None:
 def test_a_seed_with_live_damage_finds_nothing() -> None:
     """New seeds hit such a run only on some nights."""
     [one] = runs(Simulator.REGION, first=EVERY_SEEDS - 1, count=1, time_s=3)
-    assert one.report.faults == {FaultKind.LIVE_DAMAGE.value: 1}
     demand_nothing_found([one])
+    assert one.report.faults == {FaultKind.LIVE_DAMAGE.value: 1}
 
 
 @pytest.mark.nightly
