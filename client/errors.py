@@ -13,7 +13,7 @@ KeyclusterError
     └── EnvelopeError        an encrypted message is malformed, truncated or fails verification
 
 If retries run into the deadline, the last error response is raised. The exception is a write that may have taken
-effect: it raises `DeadlineExceeded`, with the last error response as its cause.
+effect: it raises `DeadlineExceeded`, with the last error response as its cause and in its message.
 """
 
 from keycluster.cluster.wire.errors import (

@@ -375,7 +375,11 @@ class Region:
         """Raises the error for a call whose deadline has passed."""
         if tries.unanswered and operation is not None and (operation.is_change or tries.last_error is None):
             unknown = "; it may have taken effect" if operation.is_change else ""
-            raise DeadlineExceeded(f"no response to {operation.name} within the timeout{unknown}") from tries.last_error
+            # A node may refuse a write for the whole timeout, and the last retry start too late for its response. Only
+            # the refusal then says what is wrong.
+            refusal = "" if tries.last_error is None else f". Last error response: {tries.last_error}"
+            text = f"no response to {operation.name} within the timeout{unknown}{refusal}"
+            raise DeadlineExceeded(text) from tries.last_error
         if tries.last_error is not None:
             raise tries.last_error
         troubles = {node.address.node: trouble for node in tries.nodes if (trouble := _trouble_of(node))}

@@ -370,6 +370,25 @@ def test_refusal_is_not_hidden_by_the_deadline(run: Run, region_of: RegionOf) ->
     run(body)
 
 
+@pytest.mark.slow
+def test_write_whose_last_retry_times_out_names_the_earlier_refusal(run: Run, region_of: RegionOf) -> None:
+    """Any retry can start too late for its response. The CLI prints only the message, so the cause must be in it."""
+
+    async def body() -> None:
+        async with region_of(1) as region, region.client() as client:
+            node = region.nodes[0]
+
+            def refuse_once(request: AnyRequest) -> errors.KmsError:
+                node.handler = hold
+                return errors.ThrottlingException("The disk is full.")
+
+            node.handler = refuse_once
+            with pytest.raises(errors.DeadlineExceeded, match=r"may have taken effect.*The disk is full"):
+                await client.create_key(timeout=0.5)
+
+    run(body)
+
+
 def test_change_that_was_never_sent_is_not_said_to_be_perhaps_made(
     run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
