@@ -24,6 +24,7 @@ from msgspec import Raw
 from keycluster.client.calls import Operation, R, reading
 from keycluster.client.connection import SIGN_OF_LIFE, Connection, ConnectionLost, NotSentInTime
 from keycluster.client.credentials import Credentials
+from keycluster.client.default_messages import default_message
 from keycluster.client.endpoints import Endpoints, NodeAddress, split_address
 from keycluster.client.environment import ClientEnvironment, Connect
 from keycluster.client.errors import (
@@ -375,10 +376,12 @@ class Region:
         """Raises the error for a call whose deadline has passed."""
         if tries.unanswered and operation is not None and (operation.is_change or tries.last_error is None):
             unknown = "; it may have taken effect" if operation.is_change else ""
+            text = f"no response to {operation.name} within the timeout{unknown}"
             # A node may refuse a write for the whole timeout, and the last retry start too late for its response. Only
             # the refusal then says what is wrong.
-            refusal = "" if tries.last_error is None else f". Last error response: {tries.last_error}"
-            text = f"no response to {operation.name} within the timeout{unknown}{refusal}"
+            if (refusal := tries.last_error) is not None:
+                text += f". The last error response was {refusal.code}: "
+                text += refusal.message or default_message(refusal.code)
             raise DeadlineExceeded(text) from tries.last_error
         if tries.last_error is not None:
             raise tries.last_error

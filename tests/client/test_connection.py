@@ -371,7 +371,17 @@ def test_refusal_is_not_hidden_by_the_deadline(run: Run, region_of: RegionOf) ->
 
 
 @pytest.mark.slow
-def test_write_whose_last_retry_times_out_names_the_earlier_refusal(run: Run, region_of: RegionOf) -> None:
+@pytest.mark.parametrize(
+    ("refusal", "shown"),
+    [
+        (errors.ThrottlingException("The disk is full."), "ThrottlingException: The disk is full"),
+        (errors.KMSInternalException(), "KMSInternalException: the node had an internal error"),
+    ],
+    ids=["with-message", "without-message"],
+)
+def test_write_whose_last_retry_times_out_names_the_earlier_refusal(
+    run: Run, region_of: RegionOf, refusal: errors.KmsError, shown: str
+) -> None:
     """Any retry can start too late for its response. The CLI prints only the message, so the cause must be in it."""
 
     async def body() -> None:
@@ -380,11 +390,11 @@ def test_write_whose_last_retry_times_out_names_the_earlier_refusal(run: Run, re
 
             def refuse_once(request: AnyRequest) -> errors.KmsError:
                 node.handler = hold
-                return errors.ThrottlingException("The disk is full.")
+                return refusal
 
             node.handler = refuse_once
-            with pytest.raises(errors.DeadlineExceeded, match=r"may have taken effect.*The disk is full"):
-                await client.create_key(timeout=0.5)
+            with pytest.raises(errors.DeadlineExceeded, match=f"may have taken effect.*{shown}"):
+                await client.create_key(timeout=1)
 
     run(body)
 

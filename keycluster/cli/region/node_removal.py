@@ -86,9 +86,12 @@ async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None
     try:
         return await _deliver(client, node, min(timeout_s, ASK_S_MAX))
     except (KeyclusterError, ValueError) as error:
+        # A node that has responded is running. If it refuses every attempt and the last one starts too late for its
+        # response, the error is a timeout with the refusal as its cause.
+        has_responded = isinstance(error, KmsError) or isinstance(error.__cause__, KmsError)
         return Loss(
             f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost",
-            is_avoidable=isinstance(error, KmsError),  # It has responded, so it is running.
+            is_avoidable=has_responded,
         )
 
 
