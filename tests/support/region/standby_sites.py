@@ -98,6 +98,9 @@ class StandbySites(Machines):
                 token = admin.issue_join_token(az=self.settings[name]["az"], role=self.settings[name]["role"]).token
                 self.run("node", "join", *self.config(name), given=token.encode())
                 self.start(name)
+            # `endpoints update` omits a node that is still JOINING, and a new leader waits `CAUGHT_UP_NS` before its
+            # first membership change. On a fast machine, all of the above takes less time than that.
+            wait_for(lambda: {node.node_id for node in admin.list_nodes().nodes} >= set(names))
         self.run("endpoints", "update")
         for name in names:
             self.until_serves(name, self.settings[name]["role"])
