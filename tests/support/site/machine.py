@@ -21,6 +21,7 @@ import psutil
 import pytest
 
 from tests.support.programs import program
+from tests.support.site.kept_directory import kept_directory
 from tests.support.site.page import masked, on_screen
 from tests.support.waiting import wait_for
 
@@ -71,11 +72,11 @@ Typed = Sequence[tuple[str, str]]
 
 def debian_system(directory: Path) -> Path:
     """Returns a minimal Debian 12 with `PACKAGES`, which no machine modifies."""
-    root = Path(os.environ.get("KEYCLUSTER_DEBIAN_ROOT") or directory)
-    if not (root / "usr/sbin/needrestart").exists():
-        mirror = os.environ.get("DEBIAN_MIRROR", "").split()
-        command = [program("debootstrap"), "--variant=minbase", f"--include={PACKAGES}", "bookworm", root, *mirror]
-        subprocess.run(["unshare", "--mount", *command], stdout=subprocess.DEVNULL, timeout=STEP_S_MAX, check=True)
+    with kept_directory("KEYCLUSTER_DEBIAN_ROOT", directory) as root:
+        if not (root / "usr/sbin/needrestart").exists():
+            mirror = os.environ.get("DEBIAN_MIRROR", "").split()
+            command = [program("debootstrap"), "--variant=minbase", f"--include={PACKAGES}", "bookworm", root, *mirror]
+            subprocess.run(["unshare", "--mount", *command], stdout=subprocess.DEVNULL, timeout=STEP_S_MAX, check=True)
     return root
 
 

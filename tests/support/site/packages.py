@@ -3,7 +3,6 @@
 `KEYCLUSTER_PACKAGES` names a directory that keeps them from run to run, such as a checkout after `make package`.
 """
 
-import os
 import re
 import shutil
 import subprocess
@@ -12,18 +11,19 @@ import tempfile
 from pathlib import Path
 
 from tests.support.cli.packaging import ROOT, SOURCES
+from tests.support.site.kept_directory import kept_directory
 
 
 def build_packages(directory: Path) -> tuple[Path, Path]:
     """Returns the directory of wheels and the Debian package."""
-    directory = Path(os.environ.get("KEYCLUSTER_PACKAGES") or directory)
-    wheels, dist = directory / "wheels", directory / "dist"
-    if not any(dist.glob("*.deb")):
-        pip = ["wheel", "--quiet", "--wheel-dir", wheels, "--require-hashes", "--requirement", "deploy/extras.lock"]
-        subprocess.run([sys.executable, "-m", "pip", *pip], cwd=ROOT, timeout=600, check=True)
-        build_release(wheels)
-        package = [sys.executable, "-m", "tools.package", "--wheels", wheels, "--to", dist]
-        subprocess.run(package, cwd=ROOT, timeout=600, check=True)
+    with kept_directory("KEYCLUSTER_PACKAGES", directory) as kept:
+        wheels, dist = kept / "wheels", kept / "dist"
+        if not any(dist.glob("*.deb")):
+            pip = ["wheel", "--quiet", "--wheel-dir", wheels, "--require-hashes", "-r", "deploy/extras.lock"]
+            subprocess.run([sys.executable, "-m", "pip", *pip], cwd=ROOT, timeout=600, check=True)
+            build_release(wheels)
+            package = [sys.executable, "-m", "tools.package", "--wheels", wheels, "--to", dist]
+            subprocess.run(package, cwd=ROOT, timeout=600, check=True)
     return wheels, next(dist.glob("*.deb"))
 
 
