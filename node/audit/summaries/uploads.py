@@ -41,16 +41,20 @@ class SummaryUploads:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
-        async for name, content in self._waiting:
-            self._bytes -= len(content)
-            try:
-                await self._store.create(name, content)
-            except ObjectTaken:  # A merge was first, with another version of zlib.
-                pass
-            except ObjectStoreFailed as failure:
-                self._failures += 1
-                if self._failures == WARNS_AFTER:
-                    self.trouble = f"{self._store} can't store audit summaries, so searches will be slow: {failure}"
-                    log.warning(self.trouble)
-                continue
-            self._failures, self.trouble = 0, None
+        while True:
+            # No loop variable: it would keep the last summary in memory until the next one arrives.
+            await self._upload(*await self._waiting.receive())
+
+    async def _upload(self, name: str, content: bytes) -> None:
+        self._bytes -= len(content)
+        try:
+            await self._store.create(name, content)
+        except ObjectTaken:  # A merge was first, with another version of zlib.
+            pass
+        except ObjectStoreFailed as failure:
+            self._failures += 1
+            if self._failures == WARNS_AFTER:
+                self.trouble = f"{self._store} can't store audit summaries, so searches will be slow: {failure}"
+                log.warning(self.trouble)
+            return
+        self._failures, self.trouble = 0, None

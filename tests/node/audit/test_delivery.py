@@ -4,6 +4,7 @@ import gzip
 import json
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -586,6 +587,21 @@ async def test_summaries_follow_their_files_and_never_delay_them(nursery, autoju
     assert queue.trouble is None
     assert file_summary_name(life.told[-1]) in stored
     assert (len(stored) < 10) == (fault != "none")
+
+
+async def test_a_stored_summary_is_not_kept_in_memory(nursery, autojump_clock):
+    """Summaries vary in size, so a kept one can look like growth to `region/test_leaks.py`."""
+    stored = []
+
+    class SummaryStore:
+        async def create(self, name, content):
+            stored.append(weakref.ref(content))
+
+    queue = uploads.SummaryUploads(SummaryStore())
+    await nursery.start(queue.run)
+    queue.add([("name", memoryview(b"summary"))])  # `bytes` has no weak references.
+    await trio.sleep(1)
+    assert [reference() for reference in stored] == [None]
 
 
 async def test_a_renamed_file_gets_no_summary_under_the_name_that_was_taken(nursery, autojump_clock):
