@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from keycluster import SyncKeyClient
 from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.integrations.pkcs11 import Shell, nginx
@@ -29,6 +30,7 @@ class Site:
 
     def __init__(self, directory, members, region):
         self.directory, self.kms, self._hsm = directory, region.boto3(region.node("n1")), members.cluster.hsm
+        self._endpoints_file = region.endpoints_file
         self.register = f"register --endpoints {region.endpoints_file}"
         hsm, environment = self._hsm, self._hsm.environment
         (directory / "passphrase").write_text("a long passphrase")
@@ -64,6 +66,16 @@ class Site:
     def connect(self):
         self.kms.connect_custom_key_store(CustomKeyStoreId=self.store)
         wait_for(lambda: self.described()["ConnectionState"] == "CONNECTED")
+
+    def wait_until_region_uses_all_members(self):
+        """The region reconnects with a backoff, so it may not use a restarted member for `PAUSE_S_MAX`."""
+
+        def troubles():
+            [cluster] = client.list_hsm_clusters(health_of=self._hsm.cluster_id).hsm_clusters
+            return [member.trouble for member in cluster.health]
+
+        with SyncKeyClient.from_endpoints(self._endpoints_file) as client:
+            wait_for(lambda: troubles() == [None] * len(self._hsm.members), explain=troubles)
 
     def new_key(self):
         key = self.kms.create_key(Origin="AWS_CLOUDHSM", CustomKeyStoreId=self.store)["KeyMetadata"]["KeyId"]
@@ -138,6 +150,7 @@ def test_no_call_fails_while_one_member_is_killed_and_another_is_down(tmp_path, 
                 members.wait_until_serving(2)
                 assert json.loads(site.run(f"rotate --resume --json {TENANT}"))["Missing"] == []
                 wait_for(lambda: site.run(f"status {TENANT}", None).count("serves") == 3)
+                site.wait_until_region_uses_all_members()
                 wait_for_calls()
                 members.kill(0)
                 wait_for_calls()
