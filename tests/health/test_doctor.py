@@ -17,7 +17,6 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import trio
 
-from keycluster.client.connection import Connection
 from keycluster.client.errors import DeadlineExceeded
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.region.archive import load_archive
@@ -475,28 +474,12 @@ async def test_an_earlier_connection_writes_nothing_once_records_cant_be_written
         assert (await client.list_nodes()).public_address is None
 
 
-def time_out_retries(monkeypatch):
-    """Makes each write's second attempt end like a retry that starts too late for its response."""
-    ask, sent = Connection.ask, set()
-
-    async def ask_once(connection, operation, body, *, request_id, deadline):
-        if request_id is not None and request_id in sent:
-            raise DeadlineExceeded(f"no response to {operation} within the timeout")
-        sent.add(request_id)
-        return await ask(connection, operation, body, request_id=request_id, deadline=deadline)
-
-    monkeypatch.setattr(Connection, "ask", ask_once)
-
-
-@pytest.mark.parametrize("is_retry_late", [False, True], ids=["refused", "refused-then-timed-out"])
-async def test_a_script_doesnt_remove_a_running_node_whose_spool_fails(tmp_path, monkeypatch, is_retry_late):
+async def test_a_script_doesnt_remove_a_running_node_whose_spool_fails(tmp_path):
     disk = SmallDisk()
     environments = {"n2": replace(real_environment(), audit_disk=disk)}
     async with patient_region(tmp_path, azs="abc", environments=environments) as patient:
         disk.free_bytes = 0
         await patient.finds("disks", "No space left on device")
-        if is_retry_late:
-            time_out_retries(monkeypatch)
         await patient.run("node remove n2 --timeout 3", status=1)
         assert "accept the loss with --yes" in patient.errors
         disk.free_bytes = 1 << 40

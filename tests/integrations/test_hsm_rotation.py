@@ -68,7 +68,7 @@ class Site:
         wait_for(lambda: self.described()["ConnectionState"] == "CONNECTED")
 
     def wait_until_region_uses_all_members(self):
-        """The region reconnects with a backoff, so it may not use a restarted member for `PAUSE_S_MAX`."""
+        """The region reconnects with a backoff, so it may not use a restarted member for up to 10 s."""
 
         def troubles():
             [cluster] = client.list_hsm_clusters(health_of=self._hsm.cluster_id).hsm_clusters

@@ -2,17 +2,19 @@
 
 import argparse
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.confirmation import confirm, has_terminal
-from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.connection import client_for, endpoints_file, read_region, with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cluster import features
+from keycluster.cluster.types import NodeId
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import NodeStatusResponse
+    from keycluster.client.endpoints import Endpoints
+    from keycluster.cluster.wire.admin import MemberStatus, NodeStatusResponse
 
 ASK_S_MAX: Final = 10.0
 STALLED_MAX: Final = 6
@@ -44,7 +46,7 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
     """
     if options.stolen:  # Don't wait for a stolen node.
         return
-    loss = with_client(options, lambda client: _loss(client, options.node, options.timeout))
+    loss = with_client(options, lambda client: _loss(client, options))
     if loss is None:
         return
     print(f"warning: {printable(loss.text)}", file=sys.stderr, flush=True)
@@ -66,33 +68,58 @@ def is_drained(status: "NodeStatusResponse", node: str) -> bool | None:
     return node in status.audit_drained if (status.version or 0) >= features.AUDIT_DRAINS.since else None
 
 
-async def _loss(client: "KeyClient", node: str, timeout_s: float) -> Loss | None:
-    from keycluster.client.errors import KeyclusterError, KmsError
+async def _loss(client: "KeyClient", options: argparse.Namespace) -> Loss | None:
+    from keycluster.client.errors import KeyclusterError
 
-    status = await client.node_status(timeout=timeout_s)
-    member = next((member for member in status.members if member.node_id == node), None)
-    if member is None or member.role is None or is_drained(status, node):
+    node, timeout_s = options.node, min(options.timeout, ASK_S_MAX)
+    member = await _undrained_member(client, node)
+    if member is None:
         return None
     if member.version is None:
-        return Loss(
-            f"{node} is down, and isn't known to have drained its audit spool. Records that it hasn't delivered will "
-            "be lost: usually those of its last five minutes"
-        )
+        return _loss_of_dead(node)
     if member.version < features.AUDIT_DRAINS.since:
         return Loss(
             f"{node} runs an older release, which doesn't drain its audit spool. The records of its last five minutes "
             "will be lost; upgrade it first to keep them"
         )
     try:
-        return await _deliver(client, node, min(timeout_s, ASK_S_MAX))
+        async with client_for(_endpoints_with(member, options), timeout_s) as asking:
+            return await _deliver(asking, node, timeout_s)
     except (KeyclusterError, ValueError) as error:
-        # A node that has responded is running. If it refuses every attempt and the last one starts too late for its
-        # response, the error is a timeout with the refusal as its cause.
-        has_responded = isinstance(error, KmsError) or isinstance(error.__cause__, KmsError)
+        # The error doesn't show whether the node has died meanwhile: a running node times out too if its disk or its
+        # store is slow. Only the region's connection to it does.
+        member = await _undrained_member(client, node)
+        if member is not None and member.version is None:
+            return _loss_of_dead(node)
         return Loss(
             f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost",
-            is_avoidable=has_responded,
+            is_avoidable=True,
         )
+
+
+async def _undrained_member(client: "KeyClient", node: str) -> "MemberStatus | None":
+    """Returns the node's status, or None if it has no records to lose. Its `version` is None if it is down."""
+    status = await client.node_status()
+    member = next((member for member in status.members if member.node_id == node), None)
+    return None if member is None or member.role is None or is_drained(status, node) else member
+
+
+def _loss_of_dead(node: str) -> Loss:
+    return Loss(
+        f"{node} is down, and isn't known to have drained its audit spool. Records that it hasn't delivered will be "
+        "lost: usually those of its last five minutes"
+    )
+
+
+def _endpoints_with(member: "MemberStatus", options: argparse.Namespace) -> "Endpoints":
+    """Returns the region's endpoints, with the member's advertised address if it joined after the file was written."""
+    from keycluster.client.endpoints import NodeAddress, split_address
+
+    endpoints = read_region(endpoints_file(options), options.region)
+    if any(known.node == member.node_id for known in endpoints.nodes):
+        return endpoints
+    address = NodeAddress(NodeId(member.node_id), member.az, *split_address(member.native_address))
+    return replace(endpoints, nodes=(*endpoints.nodes, address))
 
 
 async def _deliver(client: "KeyClient", node: str, timeout_s: float) -> Loss | None:

@@ -1,0 +1,56 @@
+"""Without a terminal, `node remove` abandons undelivered audit records only if their node is down."""
+
+import pytest
+import trio
+
+from keycluster.client.connection import Connection
+from keycluster.client.errors import DeadlineExceeded
+from tests.support.health.patient import patient_region
+
+pytestmark = pytest.mark.slow
+
+
+def time_out_delivery(monkeypatch, before=lambda: None):
+    """Makes each request to deliver audit records time out. The command's thread first calls `before`."""
+    ask = Connection.ask
+
+    async def ask_or_time_out(connection, operation, body, **options):
+        if operation == "DeliverAuditRecords":
+            before()
+            raise DeadlineExceeded(f"no response to {operation} within the timeout")
+        return await ask(connection, operation, body, **options)
+
+    monkeypatch.setattr(Connection, "ask", ask_or_time_out)
+
+
+async def test_a_running_node_that_doesnt_respond_stays(tmp_path, monkeypatch):
+    async with patient_region(tmp_path, azs="abca") as patient:
+        time_out_delivery(monkeypatch)
+        await patient.run("node remove n3", status=1)
+        assert "no response to DeliverAuditRecords" in patient.errors
+        assert "accept the loss with --yes" in patient.errors
+
+
+async def test_a_node_that_dies_while_it_is_asked_is_removed(tmp_path, monkeypatch):
+    async with patient_region(tmp_path, azs="abca") as patient:
+        region, token = patient.region, trio.lowlevel.current_trio_token()
+
+        def is_connected():
+            return any("n3" in region.node(name).member.peers.connected() for name in ("n0", "n1", "n2"))
+
+        async def kill():
+            await region.kill("n3")
+            await region.until(lambda: not is_connected())
+
+        time_out_delivery(monkeypatch, before=lambda: trio.from_thread.run(kill, trio_token=token))
+        await patient.run("node remove n3")
+        assert "n3 is down" in patient.errors
+
+
+async def test_a_node_that_the_endpoints_file_lacks_is_asked_to_deliver(tmp_path):
+    async with patient_region(tmp_path, azs="abc") as patient:
+        await patient.region.join("n3", az="a")
+        await patient.region.all_serve()
+        await patient.run("node remove n3")
+        assert "can't be asked" not in patient.errors
+        assert "of n3: it has part of the audit trail" in patient.errors
