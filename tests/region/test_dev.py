@@ -237,6 +237,17 @@ def test_one_node_is_one_process(tmp_path: Path) -> None:
     assert log.count("node has stopped") == 2
 
 
+def test_a_test_region_restarts_although_its_metrics_port_was_taken(tmp_path: Path) -> None:
+    region = DevRegion(tmp_path / "region", "--nodes", "1").start()
+    region.stop()
+    (node,) = json.loads((region.folder / "dev.json").read_text())["regions"][REGION]
+    with socket.create_server(("127.0.0.1", node["metrics_port"])):
+        try:
+            assert len(region.start().nodes()) == 1
+        finally:
+            region.stop()
+
+
 def test_a_taken_port_is_named(tmp_path: Path) -> None:
     """A directory keeps its ports. If one is in use, `dev` names it and starts nothing."""
     region = DevRegion(tmp_path / "region", "--nodes", "1").start()

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 from unittest.mock import patch
 
-from keycluster.cli.dev.settings import settle
+from keycluster.cli.dev.settings import FILE_NAME, is_free, settle
 from keycluster.cli.main import build_parser
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
@@ -147,6 +147,7 @@ class DevRegion:
 
     def start(self) -> Self:
         """Returns once every node serves."""
+        self._replace_taken_metrics_ports()
         log, program = self.folder.with_suffix(".log"), (self._python, *self._program)
         self._process = ServerProcess(
             "dev", "--dir", self.folder, *self._options, log=log, program=program, start_new_session=True
@@ -158,6 +159,21 @@ class DevRegion:
             time.sleep(0.02)
         self.endpoints_file.write_text(self.dev_endpoints_file.read_text())
         return self
+
+    def _replace_taken_metrics_ports(self) -> None:
+        """Moves each saved metrics port that is in use into this worker's range.
+
+        `dev` chooses metrics ports at random even with --port-base. So while this region is down, another worker's
+        region can take one, and `dev` would then refuse to start.
+        """
+        path = self.folder / FILE_NAME
+        if not path.exists():
+            return
+        settings = json.loads(path.read_text())
+        for node in (node for nodes in settings["regions"].values() for node in nodes):
+            if (port := node.get("metrics_port")) and not is_free(port):  # Older releases saved none.
+                node["metrics_port"] = free_port()
+                path.write_text(json.dumps(settings))
 
     def says(self) -> str:
         """Returns the output of `dev` and its nodes, for assertion messages, without the console's login code."""
