@@ -14,6 +14,7 @@ import zipfile
 from contextlib import closing, contextmanager
 from ctypes import byref, c_ulong
 
+import psutil
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -278,25 +279,61 @@ def test_nginx_serves_tls_before_and_after_a_reload(shell):
         request(ssl.TLSVersion.TLSv1_3)
 
 
-def test_nginx_recovers_from_a_lockout_without_a_reload(shell, members):
-    with nginx(shell) as (request, _):
+def workers_of(master):
+    def running():
+        return [child for child in master.children() if "worker process" in " ".join(child.cmdline())]
+
+    wait_for(lambda: len(running()) == 2)
+    return running()
+
+
+def request_at(worker, master, request):
+    """Suspends the other worker for one request, because the kernel decides which of them accepts a connection."""
+    (other,) = set(workers_of(master)) - {worker}
+    other.suspend()
+    try:
+        wait_for(lambda: other.status() == psutil.STATUS_STOPPED)
         request(ssl.TLSVersion.TLSv1_3)
-        with HsmClient(read_credentials(members.cluster.credentials("alice"))) as guesser:
-            for number in range(5):
-                with pytest.raises(HsmRefusal):
-                    guesser.log_in("alice", f"guess {number}")
-        for place in members.places:
-            members.kill(place)
-            members.start(place)
-            members.wait_until_serving(place)
-        try:
-            for _ in range(8):  # Every worker has to log in again.
-                with pytest.raises(OSError):  # noqa: PT011
-                    request(ssl.TLSVersion.TLSv1_3)
-        finally:
-            members.set_user("alice", is_new=False)
-        for _ in range(8):
-            request(ssl.TLSVersion.TLSv1_3)
+    finally:
+        other.resume()
+
+
+def fail_during_a_lockout(members, master, request):
+    """Locks alice, has each worker fail a handshake, and unlocks her."""
+    with HsmClient(read_credentials(members.cluster.credentials("alice"))) as guesser:
+        for number in range(5):
+            with pytest.raises(HsmRefusal):
+                guesser.log_in("alice", f"guess {number}")
+    for place in members.places:  # Every worker has to log in again.
+        members.kill(place)
+        members.start(place)
+        members.wait_until_serving(place)
+    try:
+        for worker in workers_of(master) * 4:
+            with pytest.raises(OSError):  # noqa: PT011
+                request_at(worker, master, request)
+    finally:
+        members.set_user("alice", is_new=False)
+
+
+def test_nginx_recovers_from_a_lockout_without_a_reload(shell, members):
+    with nginx(shell) as (request, master):
+        for worker in workers_of(master):
+            request_at(worker, master, request)
+        fail_during_a_lockout(members, master, request)
+        for worker in workers_of(master) * 4:
+            request_at(worker, master, request)
+
+
+def test_a_reload_replaces_workers_whose_first_login_failed(shell, members):
+    """A worker logs in at its first handshake. If that fails, libp11 0.4.12 never tries again."""
+    with nginx(shell) as (request, master):
+        fail_during_a_lockout(members, master, request)
+        workers = set(workers_of(master))
+        master.send_signal(signal.SIGHUP)
+        wait_for(lambda: not workers & set(master.children()))
+        for worker in workers_of(master):
+            request_at(worker, master, request)
 
 
 def test_nginx_completes_every_handshake_while_members_are_killed_in_turn(shell, members):
