@@ -148,7 +148,7 @@ class IamOperations(ServiceCalls):
         return await self._call(_CREATE_USER, request, timeout)
 
     async def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> wire.GetUserResponse:
-        """Describes a user, by default the caller."""
+        """Describes a user. A caller that is a user may omit `user_name` to describe itself."""
         request = wire.GetUserRequest(user_name=user_name)
         return await self._call(_GET_USER, request, timeout)
 
@@ -196,7 +196,7 @@ class IamOperations(ServiceCalls):
         max_items: int | None = None,
         timeout: float | None = None,
     ) -> wire.ListAccessKeysResponse:
-        """Lists a user's access keys, without their secrets."""
+        """Lists a user's access keys, without their secrets (paginated)."""
         request = wire.ListAccessKeysRequest(user_name=user_name, marker=marker, max_items=max_items)
         return await self._call(_LIST_ACCESS_KEYS, request, timeout)
 
@@ -217,7 +217,7 @@ class IamOperations(ServiceCalls):
     async def get_access_key_last_used(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> wire.GetAccessKeyLastUsedResponse:
-        """Returns when a user's access key was last used, and for which service."""
+        """Returns when a user's access key was last used, and for which service. It can be about an hour behind."""
         request = wire.GetAccessKeyLastUsedRequest(access_key_id=access_key_id)
         return await self._call(_GET_ACCESS_KEY_LAST_USED, request, timeout)
 
@@ -455,7 +455,7 @@ class IamOperations(ServiceCalls):
     async def put_user_policy(
         self, *, user_name: str, policy_name: str, policy_document: str, timeout: float | None = None
     ) -> wire.PutUserPolicyResponse:
-        """Adds a policy to a user, or replaces it."""
+        """Adds an inline policy to a user, or replaces it."""
         request = wire.PutUserPolicyRequest(
             user_name=user_name, policy_name=policy_name, policy_document=policy_document
         )
@@ -464,28 +464,28 @@ class IamOperations(ServiceCalls):
     async def get_user_policy(
         self, *, user_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.GetUserPolicyResponse:
-        """Returns a user's policy as a JSON string."""
+        """Returns a user's inline policy as a JSON string."""
         request = wire.GetUserPolicyRequest(user_name=user_name, policy_name=policy_name)
         return await self._call(_GET_USER_POLICY, request, timeout)
 
     async def list_user_policies(
         self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> wire.ListUserPoliciesResponse:
-        """Lists the names of a user's policies (paginated)."""
+        """Lists the names of a user's inline policies (paginated)."""
         request = wire.ListUserPoliciesRequest(user_name=user_name, marker=marker, max_items=max_items)
         return await self._call(_LIST_USER_POLICIES, request, timeout)
 
     async def delete_user_policy(
         self, *, user_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.DeleteUserPolicyResponse:
-        """Removes a policy from a user."""
+        """Deletes a user's inline policy."""
         request = wire.DeleteUserPolicyRequest(user_name=user_name, policy_name=policy_name)
         return await self._call(_DELETE_USER_POLICY, request, timeout)
 
     async def put_role_policy(
         self, *, role_name: str, policy_name: str, policy_document: str, timeout: float | None = None
     ) -> wire.PutRolePolicyResponse:
-        """Adds a policy to a role, or replaces it."""
+        """Adds an inline policy to a role, or replaces it."""
         request = wire.PutRolePolicyRequest(
             role_name=role_name, policy_name=policy_name, policy_document=policy_document
         )
@@ -494,28 +494,28 @@ class IamOperations(ServiceCalls):
     async def get_role_policy(
         self, *, role_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.GetRolePolicyResponse:
-        """Returns a role's policy as a JSON string."""
+        """Returns a role's inline policy as a JSON string."""
         request = wire.GetRolePolicyRequest(role_name=role_name, policy_name=policy_name)
         return await self._call(_GET_ROLE_POLICY, request, timeout)
 
     async def list_role_policies(
         self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> wire.ListRolePoliciesResponse:
-        """Lists the names of a role's policies (paginated)."""
+        """Lists the names of a role's inline policies (paginated)."""
         request = wire.ListRolePoliciesRequest(role_name=role_name, marker=marker, max_items=max_items)
         return await self._call(_LIST_ROLE_POLICIES, request, timeout)
 
     async def delete_role_policy(
         self, *, role_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.DeleteRolePolicyResponse:
-        """Removes a policy from a role."""
+        """Deletes a role's inline policy."""
         request = wire.DeleteRolePolicyRequest(role_name=role_name, policy_name=policy_name)
         return await self._call(_DELETE_ROLE_POLICY, request, timeout)
 
     async def put_group_policy(
         self, *, group_name: str, policy_name: str, policy_document: str, timeout: float | None = None
     ) -> wire.PutGroupPolicyResponse:
-        """Adds a policy to a group, or replaces it."""
+        """Adds an inline policy to a group, or replaces it."""
         request = wire.PutGroupPolicyRequest(
             group_name=group_name, policy_name=policy_name, policy_document=policy_document
         )
@@ -524,21 +524,21 @@ class IamOperations(ServiceCalls):
     async def get_group_policy(
         self, *, group_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.GetGroupPolicyResponse:
-        """Returns a group's policy as a JSON string."""
+        """Returns a group's inline policy as a JSON string."""
         request = wire.GetGroupPolicyRequest(group_name=group_name, policy_name=policy_name)
         return await self._call(_GET_GROUP_POLICY, request, timeout)
 
     async def list_group_policies(
         self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> wire.ListGroupPoliciesResponse:
-        """Lists the names of a group's policies (paginated)."""
+        """Lists the names of a group's inline policies (paginated)."""
         request = wire.ListGroupPoliciesRequest(group_name=group_name, marker=marker, max_items=max_items)
         return await self._call(_LIST_GROUP_POLICIES, request, timeout)
 
     async def delete_group_policy(
         self, *, group_name: str, policy_name: str, timeout: float | None = None
     ) -> wire.DeleteGroupPolicyResponse:
-        """Removes a policy from a group."""
+        """Deletes a group's inline policy."""
         request = wire.DeleteGroupPolicyRequest(group_name=group_name, policy_name=policy_name)
         return await self._call(_DELETE_GROUP_POLICY, request, timeout)
 

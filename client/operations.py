@@ -168,7 +168,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.EncryptResponse:
-        """Encrypts up to 4,096 bytes with a KMS key. The ciphertext identifies its key for `decrypt`."""
+        """Encrypts up to 4,096 bytes, or fewer with an RSA key. Only a symmetric ciphertext identifies its key."""
         request = wire.EncryptRequest(
             key_id=key_id,
             plaintext=binary("plaintext", plaintext),
@@ -192,7 +192,7 @@ class Operations(Calls):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.DecryptResponse:
-        """Decrypts a ciphertext. If `key_id` is given and isn't its key, raises IncorrectKeyException."""
+        """Decrypts a ciphertext. RSA needs `key_id`; otherwise a wrong `key_id` raises IncorrectKeyException."""
         request = wire.DecryptRequest(
             ciphertext_blob=binary("ciphertext_blob", ciphertext_blob),
             encryption_context=encryption_context,
@@ -220,7 +220,7 @@ class Operations(Calls):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.ReEncryptResponse:
-        """Re-encrypts a ciphertext with another key or encryption context. The plaintext never leaves the node."""
+        """Re-encrypts a ciphertext with another key or encryption context, without returning the plaintext."""
         request = wire.ReEncryptRequest(
             ciphertext_blob=binary("ciphertext_blob", ciphertext_blob),
             source_encryption_context=source_encryption_context,
@@ -508,7 +508,7 @@ class Operations(Calls):
         xks_key_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateKeyResponse:
-        """Creates a KMS key. On return, every node of the region can use it."""
+        """Creates a KMS key. On return, every node has it. With origin EXTERNAL, it needs imported material."""
         request = wire.CreateKeyRequest(
             policy=policy,
             description=description,
@@ -556,7 +556,7 @@ class Operations(Calls):
     async def schedule_key_deletion(
         self, *, key_id: str, pending_window_in_days: int | None = None, timeout: float | None = None
     ) -> wire.ScheduleKeyDeletionResponse:
-        """Makes a key unusable immediately, and deletes it after 7 to 30 days (default 30)."""
+        """Makes a key unusable now, and deletes it in 7 to 30 days (default 30), counted once it has no replicas."""
         request = wire.ScheduleKeyDeletionRequest(key_id=key_id, pending_window_in_days=pending_window_in_days)
         return await self._call(_SCHEDULE_KEY_DELETION, request, timeout)
 
@@ -717,7 +717,7 @@ class Operations(Calls):
         retiring_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListRetirableGrantsResponse:
-        """Lists the grants that a principal may retire (paginated)."""
+        """Lists the grants that have the given retiring principal (paginated)."""
         request = wire.ListRetirableGrantsRequest(
             limit=limit,
             marker=marker,
@@ -735,7 +735,7 @@ class Operations(Calls):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.RetireGrantResponse:
-        """Deletes a grant, as its retiring principal, grantee or issuer."""
+        """Deletes a grant, as its retiring principal, its issuing or key's account, or a grantee with RetireGrant."""
         request = wire.RetireGrantRequest(grant_token=grant_token, key_id=key_id, grant_id=grant_id, dry_run=dry_run)
         return await self._call(_RETIRE_GRANT, request, timeout)
 
@@ -763,7 +763,7 @@ class Operations(Calls):
     async def rotate_key_on_demand(
         self, *, key_id: str, timeout: float | None = None
     ) -> wire.RotateKeyOnDemandResponse:
-        """Rotates a key now. Existing ciphertexts still decrypt."""
+        """Rotates a key, once any archive and replicas have the new material. Existing ciphertexts still decrypt."""
         request = wire.RotateKeyOnDemandRequest(key_id=key_id)
         return await self._call(_ROTATE_KEY_ON_DEMAND, request, timeout)
 
@@ -832,7 +832,7 @@ class Operations(Calls):
         return await self._call(_DELETE_IMPORTED_KEY_MATERIAL, request, timeout)
 
     async def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
-        """Returns the time, operation and event id of a key's last use."""
+        """Returns the time, operation and event id of a key's last use. It can be about an hour behind."""
         request = wire.GetKeyLastUsageRequest(key_id=key_id)
         return await self._call(_GET_KEY_LAST_USAGE, request, timeout)
 
@@ -877,7 +877,7 @@ class Operations(Calls):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> wire.DescribeCustomKeyStoresResponse:
-        """Describes the account's custom key stores, or one."""
+        """Describes the account's custom key stores, or one (paginated)."""
         request = wire.DescribeCustomKeyStoresRequest(
             custom_key_store_id=custom_key_store_id,
             custom_key_store_name=custom_key_store_name,
@@ -919,7 +919,7 @@ class Operations(Calls):
     async def delete_custom_key_store(
         self, *, custom_key_store_id: str, timeout: float | None = None
     ) -> wire.DeleteCustomKeyStoreResponse:
-        """Deletes an empty custom key store, but not its HSMs."""
+        """Deletes an empty, disconnected custom key store, but not its HSMs."""
         request = wire.DeleteCustomKeyStoreRequest(custom_key_store_id=custom_key_store_id)
         return await self._call(_DELETE_CUSTOM_KEY_STORE, request, timeout)
 
@@ -948,7 +948,7 @@ class Operations(Calls):
         tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.ReplicateKeyResponse:
-        """Creates a replica of a multi-Region key in a linked region."""
+        """Creates a replica of a primary key in a linked region. It may return before the replica is ready."""
         request = wire.ReplicateKeyRequest(
             key_id=key_id,
             replica_region=replica_region,
@@ -962,7 +962,7 @@ class Operations(Calls):
     async def update_primary_region(
         self, *, key_id: str, primary_region: str, timeout: float | None = None
     ) -> wire.UpdatePrimaryRegionResponse:
-        """Makes a replica the primary of a multi-Region key."""
+        """Hands a primary key's role to one of its replicas. It may return before that replica has taken over."""
         request = wire.UpdatePrimaryRegionRequest(key_id=key_id, primary_region=primary_region)
         return await self._call(_UPDATE_PRIMARY_REGION, request, timeout)
 
@@ -1355,7 +1355,7 @@ class Operations(Calls):
     async def get_caller_permissions(
         self, *, action_names: Sequence[str], resource: str | None = None, timeout: float | None = None
     ) -> access.GetCallerPermissionsResponse:
-        """Reports which of the given actions the caller would be denied. It needs no permission."""
+        """Reports which of the given KMS and IAM actions the caller is sure to be denied. It needs no permission."""
         request = access.GetCallerPermissionsRequest(action_names=listed(action_names), resource=resource)
         return await self._call(_GET_CALLER_PERMISSIONS, request, timeout)
 
@@ -1423,12 +1423,12 @@ class Operations(Calls):
         no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
-        """Reports the account's calls, key-hours and costs by month."""
+        """Reports the account's calls, key-hours and costs by month (paginated). Poll while `status.is_running`."""
         request = trail.GetUsageRequest(month=month, limit=limit, marker=marker, no_summaries=no_summaries)
         return await self._call(_GET_USAGE, request, timeout)
 
     async def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
-        """Verifies the account's recent audit files and digests."""
+        """Verifies the account's recent audit files and digests in the background. Poll while `status.is_running`."""
         request = trail.VerifyTrailRequest(days=days)
         return await self._call(_VERIFY_TRAIL, request, timeout)
 
@@ -1490,7 +1490,7 @@ class Operations(Calls):
     async def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None
     ) -> admin.TransferLeadershipResponse:
-        """Transfers leadership to the given voter, or to one that the leader chooses."""
+        """Starts transferring leadership to the given voter, or any. Call it on the leader, with `client.at(node)`."""
         request = admin.TransferLeadershipRequest(node_id=node_id)
         return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
 
@@ -1511,14 +1511,14 @@ class Operations(Calls):
     async def deactivate_access_key(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> admin.DeactivateAccessKeyResponse:
-        """Permanently deactivates an access key. On return, no node accepts it."""
+        """Permanently deactivates an access key, or deletes a user's or session's. On return, no node accepts it."""
         request = admin.DeactivateAccessKeyRequest(access_key_id=access_key_id)
         return await self._call(_DEACTIVATE_ACCESS_KEY, request, timeout)
 
     async def list_access_keys(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAccessKeysResponse:
-        """Lists the region's access keys, without their secrets (paginated)."""
+        """Lists the region's access keys, except those of sessions, without their secrets (paginated)."""
         request = admin.ListAccessKeysRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ACCESS_KEYS, request, timeout)
 
@@ -1576,7 +1576,7 @@ class Operations(Calls):
     async def describe_time(
         self, *, marker: bytes | None = None, timeout: float | None = None
     ) -> admin.DescribeTimeResponse:
-        """Returns the region's clocks, and the keys and material that ConfirmTime would destroy."""
+        """Returns the region's clocks, and the keys and material that ConfirmTime would destroy (paginated)."""
         request = admin.DescribeTimeRequest(marker=binary("marker", marker))
         return await self._call(_DESCRIBE_TIME, request, timeout)
 

@@ -74,6 +74,6 @@ class StsOperations(ServiceCalls):
     async def get_session_token(
         self, *, duration_seconds: int | None = None, timeout: float | None = None
     ) -> wire.GetSessionTokenResponse:
-        """Returns temporary credentials with the caller's own permissions, except for IAM."""
+        """Returns temporary credentials with the caller's permissions, except for IAM and operators' operations."""
         request = wire.GetSessionTokenRequest(duration_seconds=duration_seconds)
         return await self._call(_GET_SESSION_TOKEN, request, timeout)

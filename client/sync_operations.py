@@ -28,7 +28,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.EncryptResponse:
-        """Encrypts up to 4,096 bytes with a KMS key. The ciphertext identifies its key for `decrypt`."""
+        """Encrypts up to 4,096 bytes, or fewer with an RSA key. Only a symmetric ciphertext identifies its key."""
         return self._run(
             lambda client: client.encrypt(
                 key_id=key_id,
@@ -55,7 +55,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.DecryptResponse:
-        """Decrypts a ciphertext. If `key_id` is given and isn't its key, raises IncorrectKeyException."""
+        """Decrypts a ciphertext. RSA needs `key_id`; otherwise a wrong `key_id` raises IncorrectKeyException."""
         return self._run(
             lambda client: client.decrypt(
                 ciphertext_blob=ciphertext_blob,
@@ -86,7 +86,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run_modifiers: Sequence[str] | None = None,
         timeout: float | None = None,
     ) -> wire.ReEncryptResponse:
-        """Re-encrypts a ciphertext with another key or encryption context. The plaintext never leaves the node."""
+        """Re-encrypts a ciphertext with another key or encryption context, without returning the plaintext."""
         return self._run(
             lambda client: client.re_encrypt(
                 destination_key_id=destination_key_id,
@@ -416,7 +416,7 @@ class SyncOperations(BlockingMethods[Operations]):
         xks_key_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.CreateKeyResponse:
-        """Creates a KMS key. On return, every node of the region can use it."""
+        """Creates a KMS key. On return, every node has it. With origin EXTERNAL, it needs imported material."""
         return self._run(
             lambda client: client.create_key(
                 policy=policy,
@@ -470,7 +470,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def schedule_key_deletion(
         self, *, key_id: str, pending_window_in_days: int | None = None, timeout: float | None = None
     ) -> wire.ScheduleKeyDeletionResponse:
-        """Makes a key unusable immediately, and deletes it after 7 to 30 days (default 30)."""
+        """Makes a key unusable now, and deletes it in 7 to 30 days (default 30), counted once it has no replicas."""
         return self._run(
             lambda client: client.schedule_key_deletion(
                 key_id=key_id, pending_window_in_days=pending_window_in_days, timeout=timeout
@@ -653,7 +653,7 @@ class SyncOperations(BlockingMethods[Operations]):
         retiring_service_principal: str | None = None,
         timeout: float | None = None,
     ) -> wire.ListRetirableGrantsResponse:
-        """Lists the grants that a principal may retire (paginated)."""
+        """Lists the grants that have the given retiring principal (paginated)."""
         return self._run(
             lambda client: client.list_retirable_grants(
                 limit=limit,
@@ -674,7 +674,7 @@ class SyncOperations(BlockingMethods[Operations]):
         dry_run: bool | None = None,
         timeout: float | None = None,
     ) -> wire.RetireGrantResponse:
-        """Deletes a grant, as its retiring principal, grantee or issuer."""
+        """Deletes a grant, as its retiring principal, its issuing or key's account, or a grantee with RetireGrant."""
         return self._run(
             lambda client: client.retire_grant(
                 grant_token=grant_token, key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout
@@ -707,7 +707,7 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(lambda client: client.disable_key_rotation(key_id=key_id, timeout=timeout), timeout)
 
     def rotate_key_on_demand(self, *, key_id: str, timeout: float | None = None) -> wire.RotateKeyOnDemandResponse:
-        """Rotates a key now. Existing ciphertexts still decrypt."""
+        """Rotates a key, once any archive and replicas have the new material. Existing ciphertexts still decrypt."""
         return self._run(lambda client: client.rotate_key_on_demand(key_id=key_id, timeout=timeout), timeout)
 
     def get_key_rotation_status(
@@ -788,7 +788,7 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
-        """Returns the time, operation and event id of a key's last use."""
+        """Returns the time, operation and event id of a key's last use. It can be about an hour behind."""
         return self._run(lambda client: client.get_key_last_usage(key_id=key_id, timeout=timeout), timeout)
 
     def create_custom_key_store(
@@ -835,7 +835,7 @@ class SyncOperations(BlockingMethods[Operations]):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> wire.DescribeCustomKeyStoresResponse:
-        """Describes the account's custom key stores, or one."""
+        """Describes the account's custom key stores, or one (paginated)."""
         return self._run(
             lambda client: client.describe_custom_key_stores(
                 custom_key_store_id=custom_key_store_id,
@@ -883,7 +883,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def delete_custom_key_store(
         self, *, custom_key_store_id: str, timeout: float | None = None
     ) -> wire.DeleteCustomKeyStoreResponse:
-        """Deletes an empty custom key store, but not its HSMs."""
+        """Deletes an empty, disconnected custom key store, but not its HSMs."""
         return self._run(
             lambda client: client.delete_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout),
             timeout,
@@ -918,7 +918,7 @@ class SyncOperations(BlockingMethods[Operations]):
         tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.ReplicateKeyResponse:
-        """Creates a replica of a multi-Region key in a linked region."""
+        """Creates a replica of a primary key in a linked region. It may return before the replica is ready."""
         return self._run(
             lambda client: client.replicate_key(
                 key_id=key_id,
@@ -935,7 +935,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def update_primary_region(
         self, *, key_id: str, primary_region: str, timeout: float | None = None
     ) -> wire.UpdatePrimaryRegionResponse:
-        """Makes a replica the primary of a multi-Region key."""
+        """Hands a primary key's role to one of its replicas. It may return before that replica has taken over."""
         return self._run(
             lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout),
             timeout,
@@ -1369,7 +1369,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def get_caller_permissions(
         self, *, action_names: Sequence[str], resource: str | None = None, timeout: float | None = None
     ) -> access.GetCallerPermissionsResponse:
-        """Reports which of the given actions the caller would be denied. It needs no permission."""
+        """Reports which of the given KMS and IAM actions the caller is sure to be denied. It needs no permission."""
         return self._run(
             lambda client: client.get_caller_permissions(action_names=action_names, resource=resource, timeout=timeout),
             timeout,
@@ -1441,7 +1441,7 @@ class SyncOperations(BlockingMethods[Operations]):
         no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
-        """Reports the account's calls, key-hours and costs by month."""
+        """Reports the account's calls, key-hours and costs by month (paginated). Poll while `status.is_running`."""
         return self._run(
             lambda client: client.get_usage(
                 month=month, limit=limit, marker=marker, no_summaries=no_summaries, timeout=timeout
@@ -1450,7 +1450,7 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
-        """Verifies the account's recent audit files and digests."""
+        """Verifies the account's recent audit files and digests in the background. Poll while `status.is_running`."""
         return self._run(lambda client: client.verify_trail(days=days, timeout=timeout), timeout)
 
     def list_audit_heads(
@@ -1502,7 +1502,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def transfer_leadership(
         self, *, node_id: str | None = None, timeout: float | None = None
     ) -> admin.TransferLeadershipResponse:
-        """Transfers leadership to the given voter, or to one that the leader chooses."""
+        """Starts transferring leadership to the given voter, or any. Call it on the leader, with `client.at(node)`."""
         return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout), timeout)
 
     def create_access_key(
@@ -1526,7 +1526,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def deactivate_access_key(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> admin.DeactivateAccessKeyResponse:
-        """Permanently deactivates an access key. On return, no node accepts it."""
+        """Permanently deactivates an access key, or deletes a user's or session's. On return, no node accepts it."""
         return self._run(
             lambda client: client.deactivate_access_key(access_key_id=access_key_id, timeout=timeout), timeout
         )
@@ -1534,7 +1534,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def list_access_keys(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListAccessKeysResponse:
-        """Lists the region's access keys, without their secrets (paginated)."""
+        """Lists the region's access keys, except those of sessions, without their secrets (paginated)."""
         return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout), timeout)
 
     def describe_custody(self, *, timeout: float | None = None) -> custody.DescribeCustodyResponse:
@@ -1599,7 +1599,7 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def describe_time(self, *, marker: bytes | None = None, timeout: float | None = None) -> admin.DescribeTimeResponse:
-        """Returns the region's clocks, and the keys and material that ConfirmTime would destroy."""
+        """Returns the region's clocks, and the keys and material that ConfirmTime would destroy (paginated)."""
         return self._run(lambda client: client.describe_time(marker=marker, timeout=timeout), timeout)
 
     def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
@@ -1801,7 +1801,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         )
 
     def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> iam.GetUserResponse:
-        """Describes a user, by default the caller."""
+        """Describes a user. A caller that is a user may omit `user_name` to describe itself."""
         return self._run(lambda client: client.get_user(user_name=user_name, timeout=timeout), timeout)
 
     def list_users(
@@ -1854,7 +1854,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         max_items: int | None = None,
         timeout: float | None = None,
     ) -> iam.ListAccessKeysResponse:
-        """Lists a user's access keys, without their secrets."""
+        """Lists a user's access keys, without their secrets (paginated)."""
         return self._run(
             lambda client: client.list_access_keys(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
@@ -1885,7 +1885,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def get_access_key_last_used(
         self, *, access_key_id: str, timeout: float | None = None
     ) -> iam.GetAccessKeyLastUsedResponse:
-        """Returns when a user's access key was last used, and for which service."""
+        """Returns when a user's access key was last used, and for which service. It can be about an hour behind."""
         return self._run(
             lambda client: client.get_access_key_last_used(access_key_id=access_key_id, timeout=timeout), timeout
         )
@@ -2183,7 +2183,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def put_user_policy(
         self, *, user_name: str, policy_name: str, policy_document: str, timeout: float | None = None
     ) -> iam.PutUserPolicyResponse:
-        """Adds a policy to a user, or replaces it."""
+        """Adds an inline policy to a user, or replaces it."""
         return self._run(
             lambda client: client.put_user_policy(
                 user_name=user_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
@@ -2194,7 +2194,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def get_user_policy(
         self, *, user_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.GetUserPolicyResponse:
-        """Returns a user's policy as a JSON string."""
+        """Returns a user's inline policy as a JSON string."""
         return self._run(
             lambda client: client.get_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout),
             timeout,
@@ -2203,7 +2203,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def list_user_policies(
         self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.ListUserPoliciesResponse:
-        """Lists the names of a user's policies (paginated)."""
+        """Lists the names of a user's inline policies (paginated)."""
         return self._run(
             lambda client: client.list_user_policies(
                 user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
@@ -2214,7 +2214,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def delete_user_policy(
         self, *, user_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.DeleteUserPolicyResponse:
-        """Removes a policy from a user."""
+        """Deletes a user's inline policy."""
         return self._run(
             lambda client: client.delete_user_policy(user_name=user_name, policy_name=policy_name, timeout=timeout),
             timeout,
@@ -2223,7 +2223,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def put_role_policy(
         self, *, role_name: str, policy_name: str, policy_document: str, timeout: float | None = None
     ) -> iam.PutRolePolicyResponse:
-        """Adds a policy to a role, or replaces it."""
+        """Adds an inline policy to a role, or replaces it."""
         return self._run(
             lambda client: client.put_role_policy(
                 role_name=role_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
@@ -2234,7 +2234,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def get_role_policy(
         self, *, role_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.GetRolePolicyResponse:
-        """Returns a role's policy as a JSON string."""
+        """Returns a role's inline policy as a JSON string."""
         return self._run(
             lambda client: client.get_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout),
             timeout,
@@ -2243,7 +2243,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def list_role_policies(
         self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.ListRolePoliciesResponse:
-        """Lists the names of a role's policies (paginated)."""
+        """Lists the names of a role's inline policies (paginated)."""
         return self._run(
             lambda client: client.list_role_policies(
                 role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
@@ -2254,7 +2254,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def delete_role_policy(
         self, *, role_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.DeleteRolePolicyResponse:
-        """Removes a policy from a role."""
+        """Deletes a role's inline policy."""
         return self._run(
             lambda client: client.delete_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout),
             timeout,
@@ -2263,7 +2263,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def put_group_policy(
         self, *, group_name: str, policy_name: str, policy_document: str, timeout: float | None = None
     ) -> iam.PutGroupPolicyResponse:
-        """Adds a policy to a group, or replaces it."""
+        """Adds an inline policy to a group, or replaces it."""
         return self._run(
             lambda client: client.put_group_policy(
                 group_name=group_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
@@ -2274,7 +2274,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def get_group_policy(
         self, *, group_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.GetGroupPolicyResponse:
-        """Returns a group's policy as a JSON string."""
+        """Returns a group's inline policy as a JSON string."""
         return self._run(
             lambda client: client.get_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout),
             timeout,
@@ -2283,7 +2283,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def list_group_policies(
         self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.ListGroupPoliciesResponse:
-        """Lists the names of a group's policies (paginated)."""
+        """Lists the names of a group's inline policies (paginated)."""
         return self._run(
             lambda client: client.list_group_policies(
                 group_name=group_name, marker=marker, max_items=max_items, timeout=timeout
@@ -2294,7 +2294,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def delete_group_policy(
         self, *, group_name: str, policy_name: str, timeout: float | None = None
     ) -> iam.DeleteGroupPolicyResponse:
-        """Removes a policy from a group."""
+        """Deletes a group's inline policy."""
         return self._run(
             lambda client: client.delete_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout),
             timeout,
@@ -2967,7 +2967,7 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
     def get_session_token(
         self, *, duration_seconds: int | None = None, timeout: float | None = None
     ) -> sts.GetSessionTokenResponse:
-        """Returns temporary credentials with the caller's own permissions, except for IAM."""
+        """Returns temporary credentials with the caller's permissions, except for IAM and operators' operations."""
         return self._run(
             lambda client: client.get_session_token(duration_seconds=duration_seconds, timeout=timeout), timeout
         )

@@ -8,7 +8,9 @@ from keycluster.cluster.schema.operation import native_operation
 DECLARATIONS: Final = (
     read(
         native_operation(
-            "GetUsage", "Reports the account's calls, key-hours and costs by month.", action="keycluster:GetUsage"
+            "GetUsage",
+            "Reports the account's calls, key-hours and costs by month (paginated). Poll while `status.is_running`.",
+            action="keycluster:GetUsage",
         ),
         recorded=("month",),
         resources=(),

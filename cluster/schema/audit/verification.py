@@ -8,7 +8,9 @@ from keycluster.cluster.schema.operation import native_operation
 DECLARATIONS: Final = (
     read(
         native_operation(
-            "VerifyTrail", "Verifies the account's recent audit files and digests.", action="keycluster:VerifyTrail"
+            "VerifyTrail",
+            "Verifies the account's recent audit files and digests in the background. Poll while `status.is_running`.",
+            action="keycluster:VerifyTrail",
         ),
         recorded=("days",),
         resources=(),

@@ -44,7 +44,7 @@ DECLARATIONS: Final = (
         restore=AfterRestore(Effect.GRANTS, has_steps=False),
     ),
     read(
-        iam_operation("iam:ListAccessKeys", "Lists a user's access keys, without their secrets."),
+        iam_operation("iam:ListAccessKeys", "Lists a user's access keys, without their secrets (paginated)."),
         recorded=("user_name", "marker", "max_items"),
         resources=(),
     ),
@@ -76,7 +76,8 @@ DECLARATIONS: Final = (
     ),
     read(
         iam_operation(
-            "iam:GetAccessKeyLastUsed", "Returns when a user's access key was last used, and for which service."
+            "iam:GetAccessKeyLastUsed",
+            "Returns when a user's access key was last used, and for which service. It can be about an hour behind.",
         ),
         recorded=("access_key_id",),
         resources=(),

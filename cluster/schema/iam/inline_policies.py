@@ -56,7 +56,7 @@ class DeleteGroupPolicy(Body, frozen=True, tag=51):
 DECLARATIONS: Final = (
     write(
         PutUserPolicy,
-        iam_operation("iam:PutUserPolicy", "Adds a policy to a user, or replaces it."),
+        iam_operation("iam:PutUserPolicy", "Adds an inline policy to a user, or replaces it."),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=lambda body: Footprint(user=body.user, new_policy=body.document, edits_inline_policy=True),
@@ -70,18 +70,18 @@ DECLARATIONS: Final = (
         restore=AfterRestore(Effect.BOTH, has_steps=True),
     ),
     read(
-        iam_operation("iam:GetUserPolicy", "Returns a user's policy as a JSON string."),
+        iam_operation("iam:GetUserPolicy", "Returns a user's inline policy as a JSON string."),
         recorded=("user_name", "policy_name"),
         resources=(),
     ),
     read(
-        iam_operation("iam:ListUserPolicies", "Lists the names of a user's policies (paginated)."),
+        iam_operation("iam:ListUserPolicies", "Lists the names of a user's inline policies (paginated)."),
         recorded=("user_name", "marker", "max_items"),
         resources=(),
     ),
     write(
         DeleteUserPolicy,
-        iam_operation("iam:DeleteUserPolicy", "Removes a policy from a user."),
+        iam_operation("iam:DeleteUserPolicy", "Deletes a user's inline policy."),
         sent_by=SentBy.ACCOUNT,
         grows=False,
         cost=lambda body: Footprint(user=body.user, edits_inline_policy=True),
@@ -92,7 +92,7 @@ DECLARATIONS: Final = (
     ),
     write(
         PutRolePolicy,
-        iam_operation("iam:PutRolePolicy", "Adds a policy to a role, or replaces it."),
+        iam_operation("iam:PutRolePolicy", "Adds an inline policy to a role, or replaces it."),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=lambda body: Footprint(role=body.role, new_policy=body.document, edits_inline_policy=True),
@@ -106,18 +106,18 @@ DECLARATIONS: Final = (
         restore=AfterRestore(Effect.BOTH, has_steps=True),
     ),
     read(
-        iam_operation("iam:GetRolePolicy", "Returns a role's policy as a JSON string."),
+        iam_operation("iam:GetRolePolicy", "Returns a role's inline policy as a JSON string."),
         recorded=("role_name", "policy_name"),
         resources=("role_name",),
     ),
     read(
-        iam_operation("iam:ListRolePolicies", "Lists the names of a role's policies (paginated)."),
+        iam_operation("iam:ListRolePolicies", "Lists the names of a role's inline policies (paginated)."),
         recorded=("role_name", "marker", "max_items"),
         resources=("role_name",),
     ),
     write(
         DeleteRolePolicy,
-        iam_operation("iam:DeleteRolePolicy", "Removes a policy from a role."),
+        iam_operation("iam:DeleteRolePolicy", "Deletes a role's inline policy."),
         sent_by=SentBy.ACCOUNT,
         grows=False,
         cost=lambda body: Footprint(role=body.role, edits_inline_policy=True),
@@ -128,7 +128,7 @@ DECLARATIONS: Final = (
     ),
     write(
         PutGroupPolicy,
-        iam_operation("iam:PutGroupPolicy", "Adds a policy to a group, or replaces it."),
+        iam_operation("iam:PutGroupPolicy", "Adds an inline policy to a group, or replaces it."),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=lambda body: Footprint(group=body.group, new_policy=body.document, adds_policies=True),
@@ -142,18 +142,18 @@ DECLARATIONS: Final = (
         restore=AfterRestore(Effect.BOTH, has_steps=True),
     ),
     read(
-        iam_operation("iam:GetGroupPolicy", "Returns a group's policy as a JSON string."),
+        iam_operation("iam:GetGroupPolicy", "Returns a group's inline policy as a JSON string."),
         recorded=("group_name", "policy_name"),
         resources=(),
     ),
     read(
-        iam_operation("iam:ListGroupPolicies", "Lists the names of a group's policies (paginated)."),
+        iam_operation("iam:ListGroupPolicies", "Lists the names of a group's inline policies (paginated)."),
         recorded=("group_name", "marker", "max_items"),
         resources=(),
     ),
     write(
         DeleteGroupPolicy,
-        iam_operation("iam:DeleteGroupPolicy", "Removes a policy from a group."),
+        iam_operation("iam:DeleteGroupPolicy", "Deletes a group's inline policy."),
         sent_by=SentBy.ACCOUNT,
         grows=False,
         cost=lambda body: Footprint(group=body.group, edits_inline_policy=True),

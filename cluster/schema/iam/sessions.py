@@ -290,7 +290,7 @@ DECLARATIONS: Final = (
         GetSessionToken,
         iam_operation(
             "sts:GetSessionToken",
-            "Returns temporary credentials with the caller's own permissions, except for IAM.",
+            "Returns temporary credentials with the caller's permissions, except for IAM and operators' operations.",
             refused=("serial_number", "token_code", "minimum_session_token_size"),
             clearances=0,
         ),

@@ -19,7 +19,7 @@ DECLARATIONS: Final = (
     read(
         native_operation(
             "GetCallerPermissions",
-            "Reports which of the given actions the caller would be denied. It needs no permission.",
+            "Reports which of the given KMS and IAM actions the caller is sure to be denied. It needs no permission.",
             action="keycluster:GetCallerPermissions",
             clearances=0,
         ),

@@ -62,7 +62,11 @@ DECLARATIONS: Final = (
         restore=AfterRestore(Effect.GRANTS, has_steps=True),
     ),
     read(
-        iam_operation("iam:GetUser", "Describes a user, by default the caller."), recorded=("user_name",), resources=()
+        iam_operation(
+            "iam:GetUser", "Describes a user. A caller that is a user may omit `user_name` to describe itself."
+        ),
+        recorded=("user_name",),
+        resources=(),
     ),
     read(
         iam_operation("iam:ListUsers", "Lists the account's users (paginated)."),

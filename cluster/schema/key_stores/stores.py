@@ -135,7 +135,10 @@ DECLARATIONS: Final = (
     ),
     read(
         kms_operation(
-            "DescribeCustomKeyStores", "Describes the account's custom key stores, or one.", None, KMSInternalException
+            "DescribeCustomKeyStores",
+            "Describes the account's custom key stores, or one (paginated).",
+            None,
+            KMSInternalException,
         ),
         recorded=("custom_key_store_id", "custom_key_store_name", "limit", "marker"),
         resources=(),
@@ -163,7 +166,10 @@ DECLARATIONS: Final = (
     write(
         DeleteCustomKeyStore,
         kms_operation(
-            "DeleteCustomKeyStore", "Deletes an empty custom key store, but not its HSMs.", None, KMSInternalException
+            "DeleteCustomKeyStore",
+            "Deletes an empty, disconnected custom key store, but not its HSMs.",
+            None,
+            KMSInternalException,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=False,

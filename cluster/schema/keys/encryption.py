@@ -10,7 +10,7 @@ DECLARATIONS: Final = (
     key_use(
         kms_operation(
             "Encrypt",
-            "Encrypts up to 4,096 bytes with a KMS key. The ciphertext identifies its key for `decrypt`.",
+            "Encrypts up to 4,096 bytes, or fewer with an RSA key. Only a symmetric ciphertext identifies its key.",
             KeyStates.ENABLED,
             KeyUnavailableException,
         ),
@@ -20,7 +20,7 @@ DECLARATIONS: Final = (
     key_use(
         kms_operation(
             "Decrypt",
-            "Decrypts a ciphertext. If `key_id` is given and isn't its key, raises IncorrectKeyException.",
+            "Decrypts a ciphertext. RSA needs `key_id`; otherwise a wrong `key_id` raises IncorrectKeyException.",
             KeyStates.ENABLED,
             KeyUnavailableException,
         ),
@@ -30,7 +30,7 @@ DECLARATIONS: Final = (
     key_use(
         kms_operation(
             "ReEncrypt",
-            "Re-encrypts a ciphertext with another key or encryption context. The plaintext never leaves the node.",
+            "Re-encrypts a ciphertext with another key or encryption context, without returning the plaintext.",
             KeyStates.ENABLED,
             KeyUnavailableException,
             action="kms:ReEncryptFrom",

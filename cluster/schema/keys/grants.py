@@ -371,7 +371,7 @@ DECLARATIONS: Final = (
     read(
         kms_operation(
             "ListRetirableGrants",
-            "Lists the grants that a principal may retire (paginated).",
+            "Lists the grants that have the given retiring principal (paginated).",
             None,
             DependencyTimeoutException,
         ),
@@ -382,7 +382,7 @@ DECLARATIONS: Final = (
         RetireGrant,
         kms_operation(
             "RetireGrant",
-            "Deletes a grant, as its retiring principal, grantee or issuer.",
+            "Deletes a grant, as its retiring principal, its issuing or key's account, or a grantee with RetireGrant.",
             KeyStates.ANY,
             DependencyTimeoutException,
         ),

@@ -38,7 +38,7 @@ DECLARATIONS: Final = (
     read(
         kms_operation(
             "GetKeyLastUsage",
-            "Returns the time, operation and event id of a key's last use.",
+            "Returns the time, operation and event id of a key's last use. It can be about an hour behind.",
             KeyStates.ANY,
             DependencyTimeoutException,
         ),

@@ -86,7 +86,7 @@ DECLARATIONS: Final = (
         CreateKey,
         kms_operation(
             "CreateKey",
-            "Creates a KMS key. On return, every node of the region can use it.",
+            "Creates a KMS key. On return, every node has it. With origin EXTERNAL, it needs imported material.",
             None,
             DependencyTimeoutException,
         ),
@@ -159,7 +159,7 @@ DECLARATIONS: Final = (
         ScheduleKeyDeletion,
         kms_operation(
             "ScheduleKeyDeletion",
-            "Makes a key unusable immediately, and deletes it after 7 to 30 days (default 30).",
+            "Makes a key unusable now, and deletes it in 7 to 30 days (default 30), counted once it has no replicas.",
             KeyStates.NOT_PENDING,
             DependencyTimeoutException,
         ),

@@ -80,7 +80,7 @@ DECLARATIONS: Final = (
         RotateKeyOnDemand,
         kms_operation(
             "RotateKeyOnDemand",
-            "Rotates a key now. Existing ciphertexts still decrypt.",
+            "Rotates a key, once any archive and replicas have the new material. Existing ciphertexts still decrypt.",
             KeyStates.ENABLED,
             DependencyTimeoutException,
         ),

@@ -81,7 +81,7 @@ DECLARATIONS: Final = (
         ReplicateKey,
         kms_operation(
             "ReplicateKey",
-            "Creates a replica of a multi-Region key in a linked region.",
+            "Creates a replica of a primary key in a linked region. It may return before the replica is ready.",
             KeyStates.ENABLED,
             KMSInternalException,
         ),
@@ -104,7 +104,7 @@ DECLARATIONS: Final = (
         UpdatePrimaryRegion,
         kms_operation(
             "UpdatePrimaryRegion",
-            "Makes a replica the primary of a multi-Region key.",
+            "Hands a primary key's role to one of its replicas. It may return before that replica has taken over.",
             KeyStates.ENABLED,
             KMSInternalException,
         ),

@@ -128,7 +128,7 @@ DECLARATIONS: Final = (
         DeactivateAccessKey,
         operator_operation(
             "DeactivateAccessKey",
-            "Permanently deactivates an access key. On return, no node accepts it.",
+            "Permanently deactivates an access key, or deletes a user's or session's. On return, no node accepts it.",
             custody=False,
             scopes=(),
             shown=(),
@@ -144,7 +144,7 @@ DECLARATIONS: Final = (
     read(
         operator_operation(
             "ListAccessKeys",
-            "Lists the region's access keys, without their secrets (paginated).",
+            "Lists the region's access keys, except those of sessions, without their secrets (paginated).",
             custody=False,
             scopes=(Scope.READ,),
             shown=(),

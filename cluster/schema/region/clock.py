@@ -114,7 +114,7 @@ DECLARATIONS: Final = (
     read(
         operator_operation(
             "DescribeTime",
-            "Returns the region's clocks, and the keys and material that ConfirmTime would destroy.",
+            "Returns the region's clocks, and the keys and material that ConfirmTime would destroy (paginated).",
             custody=False,
             scopes=(Scope.READ,),
             shown=(),

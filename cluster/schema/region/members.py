@@ -295,7 +295,7 @@ DECLARATIONS: Final = (
     unlogged_write(
         operator_operation(
             "TransferLeadership",
-            "Transfers leadership to the given voter, or to one that the leader chooses.",
+            "Starts transferring leadership to the given voter, or any. Call it on the leader, with `client.at(node)`.",
             custody=False,
             scopes=(),
             shown=(),
