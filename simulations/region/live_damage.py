@@ -3,7 +3,7 @@
 No other fault is injected, so every consequence is the damage's. The node has a tiny page cache, and a client reads
 and writes the rows that the damage aims at. The run checks that (docs/internals/decisions/damage.md):
 
-- No other node stops, and a copy of the state that the node hands out is sound.
+- The other nodes keep running and encrypt, and a copy of the state that the node hands out is sound.
 - No session gets a permission that its session policy withholds, and no acknowledged write is hidden or lost.
 - After its daily verification, the node has either stopped or has sound files with the region's rows.
 - The strict archive restores every key that has encrypted.
@@ -91,7 +91,7 @@ class DamageScenario:
         await self._check_daily_verification(node, member)
         for other in self._region.nodes.values():
             if other is not node:
-                self._check_healthy(other)
+                await self._check_healthy(other)
 
     async def _ask(self, request: wire.Shape) -> Any:
         return (await self._caller.client.ask(request, at=None, seconds=CALL_S))[0]
@@ -183,7 +183,7 @@ class DamageScenario:
             if hash_of_state(healthy) != hash_of_state(state.view):
                 self._found(f"{node.name} still runs with other rows after its verification")
 
-    def _check_healthy(self, node: SimNode) -> None:
+    async def _check_healthy(self, node: SimNode) -> None:
         if node.lives > 1 or node.running is None:
             self._found(f"{node.name} has stopped, although its disk is intact")
             return
@@ -191,6 +191,12 @@ class DamageScenario:
         for alias, exists in self._exists.items():
             if (view.get(Table.ALIASES, alias_row(ACCOUNT, alias)) is not None) != exists:
                 self._found(f"{node.name} has lost the last acknowledged write of {alias[:8]}")
+        # The other calls of this run may all fail, so nothing else would notice a region that has stopped serving.
+        request = wire.EncryptRequest(key_id=self._key_id, plaintext=b"allowed")
+        try:
+            await self._caller.client.ask(request, at=node.name, seconds=CALL_S)
+        except KeyclusterError as error:
+            self._found(f"{node.name} doesn't encrypt, although its disk is intact: {error}")
 
     def _found(self, message: str) -> None:
         self._region.checks.found(CHECKER, message)
