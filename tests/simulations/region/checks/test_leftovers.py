@@ -6,6 +6,7 @@ import trio
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.records import Table
+from keycluster.node.audit.delivery import RETRY_LONGEST_S
 from keycluster.node.audit.digests.announcements import FileAnnouncer
 from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S
 from keycluster.node.membership.release import THIS_RELEASE
@@ -13,6 +14,7 @@ from keycluster.node.processes.shared_memory import ALIVE_AT
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.schedule import check_schedule
+from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.region import DELIVER_SECONDS, SimRegion
 from keycluster.simulations.region.template import template_of
 from tests.support.key_machine import KeyMachine
@@ -56,6 +58,26 @@ def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pyt
     if not announces:
         monkeypatch.setattr(FileAnnouncer, "announce", forget)
     assert in_region(body) == ([] if announces else ["digests"])
+
+
+@pytest.mark.slow
+def test_file_that_is_announced_after_a_hanging_request_and_a_backoff_is_no_finding() -> None:
+    """The file is in the store when the outage ends, but its node learns that only from its next attempt."""
+
+    async def body(region: SimRegion) -> None:
+        store = region.objects
+        store.outage = Outage.REFUSES
+        await region.operate("ConfirmTime")
+        await trio.sleep(RETRY_LONGEST_S)  # For the backoff to grow.
+        store.outage = Outage.HANGS
+        with trio.fail_after(600):
+            while not any("/CloudTrail/" in name for name in store.objects):
+                await trio.sleep(1)
+        store.outage = None
+        await demand_digests(store.objects, region.checks.found, intact=region.nodes)
+        assert region.checks.failures == []
+
+    in_region(body)
 
 
 @pytest.mark.parametrize("is_paused", [True, False])
