@@ -12,8 +12,9 @@ from keycluster.node.operations.framework.operator_context import OperatorCall, 
 
 
 async def describe_account(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    record = load_account(node.context.view, AccountId(call.request.account))
-    return _as(admin.DescribeAccountResponse, as_response(AccountId(call.request.account), record))
+    account = AccountId(call.request.account)
+    record = await node.read(lambda view: load_account(view, account))
+    return _as(admin.DescribeAccountResponse, as_response(account, record))
 
 
 async def set_account_quota(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
