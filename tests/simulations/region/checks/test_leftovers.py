@@ -71,7 +71,7 @@ def test_file_that_is_announced_after_a_hanging_request_and_a_backoff_is_no_find
         await trio.sleep(RETRY_LONGEST_S)  # For the backoff to grow.
         store.outage = Outage.HANGS
         with trio.fail_after(600):
-            while not any("/CloudTrail/" in name for name in store.objects):
+            while not any("/CloudTrail/" in name for name in store.objects):  # noqa: ASYNC110  # No event signals it.
                 await trio.sleep(1)
         store.outage = None
         await demand_digests(store.objects, region.checks.found, intact=region.nodes)
