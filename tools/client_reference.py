@@ -39,9 +39,9 @@ and [its types, errors and functions](#hsm-types-errors-and-functions) from `key
 [IAM operations](#iam-operations) · [STS operations](#sts-operations) · [HsmClient](#hsmclient)
 """
 _OPERATIONS: Final = """\
-Methods and arguments have boto3's names in snake_case; [api.md](api.md) lists the differences from AWS. All arguments
-are keyword-only. Every method also takes `timeout`, in seconds, which defaults to the client's. It returns an object
-with the listed attributes, or raises a `KmsError` or a `KeyClientError`.
+Methods and arguments have boto3's names in snake_case; [aws-compatibility.md](aws-compatibility.md) lists the
+differences from AWS. All arguments are keyword-only. Every method also takes `timeout`, in seconds, which defaults to
+the client's. It returns an object with the listed attributes, or raises a `KmsError` or a `KeyClientError`.
 
 `client.paginate(client.list_keys, limit=100)` iterates over the pages of any paginated method.
 """

@@ -9,12 +9,16 @@ from keycluster.cluster.schema.operation import Operation, Plane, Service
 from tools.api import Api
 
 _KINDS: Final = {Plane.DATA: "use", Plane.READ: "read", Plane.WRITE: "write", Plane.OPERATOR: "operator"}
+_OF_OTHER_AWS_SERVICES: Final = ("GetResources", "LookupEvents")
+"""The catalogue counts these as Keycluster's own, but the AWS API serves them as the tagging API's and CloudTrail's."""
 
 _PAGE: Final = """\
 # Operations
 
 A region supports {aws} of AWS KMS's {all} operations, {iam} of AWS IAM's and {sts} of AWS STS's.
-It adds {own} of its own: {operators} for operators, the rest for HSM clusters, access control and node discovery.
+It adds {own} more: {operators} for operators, the rest for finding keys, HSM clusters, access control, the audit trail
+and node discovery. The AWS API also serves CloudTrail's DescribeTrails and ListPublicKeys, which
+`aws cloudtrail validate-logs` needs.
 
 | kind | how it runs |
 | --- | --- |
@@ -23,8 +27,13 @@ It adds {own} of its own: {operators} for operators, the rest for HSM clusters, 
 | write | It is committed through Raft. When the call returns, every serving node enforces it. |
 | operator | It inspects or modifies the region itself, and needs an operator's access key. |
 
-The column "key" lists the key states that allow the operation. "API" says whether only the native API serves it, or the
-AWS API too. IAM and STS operations have their service as a prefix, as in the native API and in policies.
+The column "key" lists the key states that allow the operation. It leaves out a multi-Region key's two transient states.
+A key that is `Creating` can't be used, enabled or disabled, and its material can't be imported or deleted. One that is
+`Updating` can be used, but not enabled, disabled, replicated or scheduled for deletion, and it refuses
+UpdatePrimaryRegion, GetParametersForImport and DeleteImportedKeyMaterial.
+
+"API" says whether only the native API serves the operation, or the AWS API too. IAM and STS operations have their
+service as a prefix, as in the native API and in policies.
 
 | operation | description | key | kind | API |
 | --- | --- | --- | --- | --- |
@@ -32,8 +41,9 @@ AWS API too. IAM and STS operations have their service as a prefix, as in the na
 
 ## Not supported
 
-{missing}Some IAM and STS operations don't support all of their parameters.
-A request that uses one of these is rejected:
+{missing}[aws-compatibility.md](aws-compatibility.md#not-supported) lists the features of AWS that are missing. In
+addition, some IAM and STS operations don't support all of their parameters. A request that uses one of these is
+rejected:
 
 {refused}
 
@@ -67,5 +77,5 @@ def _refused(operation: Operation) -> str:
 
 def _row(operation: Operation) -> str:
     states = "no key" if operation.key_states is None else operation.key_states.value
-    apis = "both" if operation.is_aws else "native"
+    apis = "both" if operation.is_aws or operation.name in _OF_OTHER_AWS_SERVICES else "native"
     return f"| {operation.name} | {operation.summary} | {states} | {_KINDS[operation.plane]} | {apis} |"
