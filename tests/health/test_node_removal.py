@@ -3,8 +3,10 @@
 import pytest
 import trio
 
+from keycluster import KeyClient
 from keycluster.client.connection import Connection
 from keycluster.client.errors import DeadlineExceeded
+from keycluster.cluster.environment import DialError
 from tests.support.health.patient import patient_region
 
 pytestmark = pytest.mark.slow
@@ -28,7 +30,33 @@ async def test_a_running_node_that_doesnt_respond_stays(tmp_path, monkeypatch):
         time_out_delivery(monkeypatch)
         await patient.run("node remove n3", status=1)
         assert "no response to DeliverAuditRecords" in patient.errors
-        assert "accept the loss with --yes" in patient.errors
+        assert "restart it and try again, or accept the loss with --yes" in patient.errors
+
+
+async def test_a_node_that_one_peer_cant_reach_is_not_down(tmp_path, monkeypatch):
+    """The command gets its status from n1, whose link to n3 is broken."""
+    async with patient_region(tmp_path, azs="abca") as patient:
+        region, node_status = patient.region, KeyClient.node_status
+        peers = region.node("n1").member.peers
+        dial = peers._dial
+
+        async def dial_except_n3(peer):
+            if peer.node == "n3":
+                raise DialError("the link is down")
+            return await dial(peer)
+
+        async def status_from_n1(client, **options):
+            is_for_one_node = len(client.statistics()) == 1
+            return await node_status(client if is_for_one_node else client.at("n1"), **options)
+
+        monkeypatch.setattr(peers, "_dial", dial_except_n3)
+        await region.stop("n3")
+        await region.start("n3")
+        await region.all_serve()
+        monkeypatch.setattr(KeyClient, "node_status", status_from_n1)
+        time_out_delivery(monkeypatch)
+        await patient.run("node remove n3", status=1)
+        assert "no response to DeliverAuditRecords" in patient.errors
 
 
 async def test_a_node_that_dies_while_it_is_asked_is_removed(tmp_path, monkeypatch):

@@ -36,6 +36,7 @@ class Loss:
     text: str
     is_avoidable: bool = False
     """Whether the node is running, and will deliver the records once its spool and its object store work."""
+    remedy: str = "let it deliver its records"
 
 
 def check_records(options: argparse.Namespace, output: Output) -> None:
@@ -57,9 +58,8 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
             return
     elif not loss.is_avoidable:
         return
-    remedy = "fix its delivery" if loss.is_avoidable else "let it deliver its records"
     raise CommandFailed(
-        f"{options.node} was not removed", hint=f"{remedy} and try again, or accept the loss with --yes"
+        f"{options.node} was not removed", hint=f"{loss.remedy} and try again, or accept the loss with --yes"
     )
 
 
@@ -72,7 +72,7 @@ async def _loss(client: "KeyClient", options: argparse.Namespace) -> Loss | None
     from keycluster.client.errors import KeyclusterError
 
     node, timeout_s = options.node, min(options.timeout, ASK_S_MAX)
-    member = await _undrained_member(client, node)
+    member = await _undrained_member(client, options)
     if member is None:
         return None
     if member.version is None:
@@ -87,21 +87,36 @@ async def _loss(client: "KeyClient", options: argparse.Namespace) -> Loss | None
             return await _deliver(asking, node, timeout_s)
     except (KeyclusterError, ValueError) as error:
         # The error doesn't show whether the node has died meanwhile: a running node times out too if its disk or its
-        # store is slow. Only the region's connection to it does.
-        member = await _undrained_member(client, node)
+        # store is slow. Only the region's connections to it do.
+        member = await _undrained_member(client, options)
         if member is not None and member.version is None:
             return _loss_of_dead(node)
         return Loss(
             f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost",
             is_avoidable=True,
+            remedy="repair or restart it",
         )
 
 
-async def _undrained_member(client: "KeyClient", node: str) -> "MemberStatus | None":
-    """Returns the node's status, or None if it has no records to lose. Its `version` is None if it is down."""
-    status = await client.node_status()
+async def _undrained_member(client: "KeyClient", options: argparse.Namespace) -> "MemberStatus | None":
+    """Returns the node's status, or None if it has no records to lose. Its `version` is None if it is down.
+
+    A node is down only if it gives no status, and no node that gives one is connected to it. One node's view isn't
+    enough: that node may itself be cut off, or have the only broken link.
+    """
+    from keycluster.cli.region.node_reports import STATUS_S_MAX, RegionReports
+
+    node, status = options.node, await client.node_status()
     member = next((member for member in status.members if member.node_id == node), None)
-    return None if member is None or member.role is None or is_drained(status, node) else member
+    if member is None or member.role is None or is_drained(status, node):
+        return None
+    if member.version is not None:
+        return member
+    reports = RegionReports(read_region(endpoints_file(options), options.region))
+    await reports.collect(min(options.timeout, STATUS_S_MAX))
+    # Each status has the versions of its own node and of that node's connected peers.
+    views = (one for report in reports.answers.values() if report.status for one in report.status.members)
+    return next((one for one in views if one.node_id == node and one.version is not None), member)
 
 
 def _loss_of_dead(node: str) -> Loss:
@@ -133,5 +148,6 @@ async def _deliver(client: "KeyClient", node: str, timeout_s: float) -> Loss | N
         fewest, stalled = min(fewest, spool.records), 0 if spool.records < fewest else stalled + 1
         if spool.trouble or stalled == STALLED_MAX:
             why = spool.trouble or "its store doesn't respond"
-            return Loss(f"{spool.records:,} audit records of {node} would be lost: {why}", is_avoidable=True)
+            text = f"{spool.records:,} audit records of {node} would be lost: {why}"
+            return Loss(text, is_avoidable=True, remedy="fix its delivery")
         print(f"{node} is delivering its audit records: {spool.records:,} left", file=sys.stderr, flush=True)
