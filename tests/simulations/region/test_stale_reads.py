@@ -9,7 +9,8 @@ from tests.support.simulations.region.quiet_region import in_region
 from tools.client_methods import CHANGE_NOTHING
 
 ABOUT_THE_NODE = {"NodeStatus", "ReadBackup"}
-"""These report the node's own condition, or a backup that it has already made, and so need no lease."""
+"""NodeStatus must work in an outage, so it reports the node's own view, which may be stale. ReadBackup returns parts of
+a backup that the node has already made."""
 ARGUMENTS = {
     "DescribeAccount": {"account": ACCOUNT},
     "FindKeys": {"references": ("alias/app",)},
