@@ -82,15 +82,20 @@ class RecoveryKeys:
         )
         return key
 
-    async def replay(self, timeline: Timeline, until: Until, environment: Environment, folder: Path) -> Replay:
-        """Replays the archive to a point. Raises `BackupRefused`, also if it stops short."""
+    async def replay(
+        self, timeline: Timeline, until: Until, environment: Environment, folder: Path, *, trust_log: bool = False
+    ) -> Replay:
+        """Replays the archive to a point. Raises `BackupRefused`, also if it stops short.
+
+        `trust_log` accepts a state that differs from the archived digest, as `--trust-log` does.
+        """
         environment.disk.make_folder(folder)
         plan = await plan_restore(timeline, until, folder / "fetched", environment.disk, _no_progress)
         replay = Replay(plan, self.by_id[plan.snapshot.head.recovery_key], folder / "state", environment)
         try:
             if (obstacle := await replay.run(_no_progress)) is not None:
                 raise BackupRefused(f"the replay stops at index {replay.index}: {obstacle}")  # noqa: TRY301
-            if replay.mismatch is not None:
+            if replay.mismatch is not None and not trust_log:
                 raise BackupRefused(replay.mismatch_text)  # noqa: TRY301
         except BaseException:
             replay.close()
@@ -195,8 +200,10 @@ class ArchiveScenario:
         known = [index for index in sorted(states) if any(r.first <= index <= r.last for r in report.ranges)]
         if not known:
             found(f"the archive ends at index {reached}, although it had caught up")
+        # A damaged node may have archived a wrong digest. Until the next good one, a restore needs `--trust-log`.
+        restore = partial(self._keys.replay, trust_log=any(node.is_damaged for node in self._region.nodes.values()))
         for index in dict.fromkeys(known[-1:] + self._rng.sample(known, min(1, len(known)))):
-            with closing(await self._keys.replay(timeline, Until(index), environment, folder / str(index))) as replay:
+            with closing(await restore(timeline, Until(index), environment, folder / str(index))) as replay:
                 if hash_of_state(replay.view) != states[index]:
                     found(f"the state restored at index {index} isn't the one that the region had")
 

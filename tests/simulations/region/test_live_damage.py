@@ -11,6 +11,9 @@ from tests.support.full import FULL
 
 HIDES_SESSION_POLICY = 64
 """A seed that lowers the count of rows on the page with the sessions' policies."""
+ARCHIVES_A_WRONG_DIGEST = 2033
+"""A seed whose damaged leader archives a wrong digest, just before a point that the run restores."""
+SLOW = [pytest.param(seed, marks=pytest.mark.slow) for seed in (HIDES_SESSION_POLICY, ARCHIVES_A_WRONG_DIGEST)]
 NIGHTLY = [pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 201 if FULL else 6)]
 
 
@@ -18,7 +21,7 @@ def run_with_damage(seed):
     return run(RunSpec(Simulator.REGION, seed, Simulator.REGION.time_ns, kinds=(FaultKind.LIVE_DAMAGE,)))
 
 
-@pytest.mark.parametrize("seed", [pytest.param(HIDES_SESSION_POLICY, marks=pytest.mark.slow), *NIGHTLY])
+@pytest.mark.parametrize("seed", [*SLOW, *NIGHTLY])
 def test_one_bad_disk_harms_only_its_own_node(seed):
     report = run_with_damage(seed)
     assert report.failures == []
