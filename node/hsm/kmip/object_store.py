@@ -15,8 +15,10 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from keycluster.cluster.environment import Entropy
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.kmip.attributes import Attribute
+from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.host import KmipHost
 from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject, Sealed, marks
@@ -50,6 +52,26 @@ class ManagedObjectStore:
 
     async def may_lack_objects(self) -> bool:
         return await self._shared.may_lack_objects()
+
+    async def fetch_if_missing(self, client: KmipClient, uid: str) -> None:
+        """Polls the other members if the client has no object with this id here.
+
+        Afterwards, `load` may report the object as absent. Raises `HsmRefusal` if another member may still have it.
+        """
+        # Rule H5. Clients take Item Not Found as final, and try no other member. Without the poll:
+        #   1. C restarts and catches up, but A hasn't reconnected to it yet.
+        #   2. A client creates a key at A, which sends it only to B.
+        #   3. The client asks C for the key before C's next poll, and is told that it doesn't exist.
+        if self._has(client.owner, uid):
+            return
+        may_lack_objects = await self._shared.may_lack_objects(always_poll=True)
+        await self.host.check(client)  # The poll may have brought the client's revocation along with the object.
+        if may_lack_objects and not self._has(client.owner, uid):
+            raise HsmRefusal(HsmCode.NOT_READY, "another member may have this object")
+
+    def _has(self, owner: str, uid: str) -> bool:
+        """Another owner's object counts as missing, so that neither the delay nor the error reveals it."""
+        return self.find(owner, uid) is not None or self.token_keys.find_shared(owner, uid) is not None
 
     def changes(self, owner: str) -> trio.Lock:
         """Returns the lock that serialises read-modify-write operations on an owner's objects."""

@@ -133,6 +133,8 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         operation, fields = Operation(item.operation), Fields(item.payload)
         if not call.client.may(operation):
             return (), _not_permitted(call, operation, fields)
+        if Fields(item.payload).all(Tag.UNIQUE_IDENTIFIER):  # Reading consumes a field, so leave `fields` alone.
+            await call.keeper.fetch_if_missing(call.client, call.about(Fields(item.payload)))
         return await HANDLERS[operation](call, fields), None
     except KmipRefusal as refusal:
         return (), refusal

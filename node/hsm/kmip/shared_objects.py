@@ -102,8 +102,8 @@ class SharedObjects:
         """Whether other members have keys that this member's token couldn't import."""
         return bool(self._others.lacking)
 
-    async def may_lack_objects(self) -> bool:
-        return await self._others.may_lack_objects()
+    async def may_lack_objects(self, *, always_poll: bool = False) -> bool:
+        return await self._others.may_lack_objects(always_poll=always_poll)
 
     def is_key_deleted(self, token_key: bytes) -> bool:
         return self._sharing.store.get(FactKind.OBJECT_DELETED, token_key) is not None

@@ -152,10 +152,10 @@ class PeerConnections:
         others = self._sharing.others() if self._lacking else {}
         return next((reason for node, reason in self._lacking.items() if node in others), "")
 
-    async def may_lack_objects(self) -> bool:
+    async def may_lack_objects(self, *, always_poll: bool = False) -> bool:
         """Whether this HSM node may lack a key that was successfully created elsewhere. Call this before listing keys.
 
-        If any node is unreachable, this may first wait to fetch new keys from the reachable ones.
+        With `always_poll`, or if any node is unreachable, it may first wait to fetch keys from the reachable ones.
         """
         # This member may lack a key if its token failed to import one, or if members in two AZs are unreachable. A
         # key's creation succeeds once two AZs have it, so those members could hold its only copies.
@@ -164,7 +164,7 @@ class PeerConnections:
         #   2. The program restarts, and searches at C.
         #   3. It finds nothing, and creates a second key with that label at A.
         heard = self.reached
-        if self._sharing.others().keys() - heard and not self.lacking:
+        if (always_poll or self._sharing.others().keys() - heard) and not self.lacking:
             heard = await self.catch_up_with(heard, timeout_s=LISTING_S_MAX)
         unreached_azs = {member.az for node, member in self._sharing.others().items() if node not in heard}
         return bool(self.lacking) or len(unreached_azs) >= AZS_MIN

@@ -7,7 +7,7 @@ import trio
 
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.messages import Response, read_request
-from keycluster.node.hsm.kmip.spec import Operation, State, Tag
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, decode, enumeration, structure, text
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.full import FULL
@@ -74,3 +74,30 @@ async def test_objects_outlive_restarts(tmp_path: Path, kind: TokenKind) -> None
         for place in (0, 1):
             assert (await ask(cluster, place, Operation.LOCATE)).payload == (second, first)
             assert (await ask(cluster, place, Operation.GET, second)).refusal is None
+
+
+async def created_at(cluster: KmipCluster, place: int) -> Item:
+    operation, fields = create()
+    return named(str((await ask(cluster, place, operation, *fields)).payload[-1].value))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("operation", [Operation.GET, Operation.GET_ATTRIBUTES, Operation.ACTIVATE, Operation.DESTROY])
+async def test_a_member_fetches_an_object_that_it_wasnt_sent(tmp_path: Path, operation: Operation) -> None:
+    """The creator can't reach the third member, as when that one has just restarted. Its next poll is seconds away."""
+    async with kmip_cluster(tmp_path, azs="abc") as cluster:
+        await cluster.hsm.cut(0, 2)
+        uid = await created_at(cluster, 0)
+        assert (await ask(cluster, 2, operation, uid)).refusal is None
+
+
+@pytest.mark.virtual_time
+async def test_only_a_member_that_can_know_says_that_an_object_doesnt_exist(tmp_path: Path) -> None:
+    async with kmip_cluster(tmp_path, azs="abc") as cluster:
+        older = await created_at(cluster, 0)
+        await cluster.hsm.cut(0, 2)
+        assert (await ask(cluster, 2, Operation.GET, named("unknown"))).refusal.reason is ResultReason.ITEM_NOT_FOUND
+        await cluster.hsm.cut(1, 2)
+        newer = await created_at(cluster, 0)
+        assert (await ask(cluster, 2, Operation.GET, newer)).refusal.reason is ResultReason.GENERAL_FAILURE
+        assert (await ask(cluster, 2, Operation.GET, older)).refusal is None
