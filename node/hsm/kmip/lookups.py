@@ -43,9 +43,24 @@ async def locate(call: Call, fields: Fields) -> Payload:
     if min(count_max or 0, offset or 0) < 0:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "Maximum Items and Offset Items can't be negative")
     wanted = [_wanted(read_attribute(item)) for item in items]
-    names = {each.name for each in wanted}
     storage = StorageStatus.ONLINE if status is None else StorageStatus(status)
     may_lack_objects = await call.keeper.may_lack_objects()
+    found = await _search(call, wanted, storage)
+    if not found and not may_lack_objects:  # A member that has just restarted may not have been sent a new object.
+        may_lack_objects = await call.keeper.fetch(call.client)
+        found = await _search(call, wanted, storage)
+    if not found and may_lack_objects:  # Rule H5.
+        raise HsmRefusal(HsmCode.NOT_READY, "another member may have such an object")
+    newest_first = found[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
+    uids = [uid for _, uid in newest_first]
+    call.placeholder = uids[0] if len(uids) == 1 else ""
+    located = () if offset is None else (integer(Tag.LOCATED_ITEMS, len(found)),)
+    return *located, *(text(Tag.UNIQUE_IDENTIFIER, uid) for uid in uids)
+
+
+async def _search(call: Call, wanted: list[Attribute], storage: StorageStatus) -> list[tuple[int, str]]:
+    """Returns the sort key and the identifier of each matching object, newest first."""
+    names = {each.name for each in wanted}
     found = [
         (-kept.initial_at, kept.uid)
         async for kept in call.keeper.search(call.client.owner, wanted)
@@ -56,13 +71,7 @@ async def locate(call: Call, fields: Fields) -> Payload:
     if StorageStatus.ONLINE in storage and any(map(_selects_shared, wanted)):
         shared = call.keeper.token_keys.shared(call.client.owner)
         found += [(0, kept.uid) for kept in shared if _fits(call, kept, wanted)]  # A new share never comes first.
-    if not found and may_lack_objects:  # Rule H5.
-        raise HsmRefusal(HsmCode.NOT_READY, "another member may have such an object")
-    newest_first = found[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
-    uids = [uid for _, uid in newest_first]
-    call.placeholder = uids[0] if len(uids) == 1 else ""
-    located = () if offset is None else (integer(Tag.LOCATED_ITEMS, len(found)),)
-    return *located, *(text(Tag.UNIQUE_IDENTIFIER, uid) for uid in uids)
+    return found
 
 
 def _selects_shared(wanted: Attribute) -> bool:

@@ -53,6 +53,12 @@ class ManagedObjectStore:
     async def may_lack_objects(self) -> bool:
         return await self._shared.may_lack_objects()
 
+    async def fetch(self, client: KmipClient) -> bool:
+        """Polls the other members. Returns whether this member may still lack objects that they have."""
+        may_lack_objects = await self._shared.may_lack_objects(always_poll=True)
+        await self.host.check(client)  # The poll may have brought the client's revocation along with its objects.
+        return may_lack_objects
+
     async def fetch_if_missing(self, client: KmipClient, uid: str) -> None:
         """Polls the other members if the client has no object with this id here.
 
@@ -64,14 +70,17 @@ class ManagedObjectStore:
         #   3. The client asks C for the key before C's next poll, and is told that it doesn't exist.
         if self._has(client.owner, uid):
             return
-        may_lack_objects = await self._shared.may_lack_objects(always_poll=True)
-        await self.host.check(client)  # The poll may have brought the client's revocation along with the object.
-        if may_lack_objects and not self._has(client.owner, uid):
+        if await self.fetch(client) and not self._has(client.owner, uid):
             raise HsmRefusal(HsmCode.NOT_READY, "another member may have this object")
 
     def _has(self, owner: str, uid: str) -> bool:
-        """Another owner's object counts as missing, so that neither the delay nor the error reveals it."""
-        return self.find(owner, uid) is not None or self.token_keys.find_shared(owner, uid) is not None
+        """Whether this member would serve the object to the owner.
+
+        A withheld object counts as missing, because other members may serve it already. So does another owner's, so
+        that neither the delay nor the error reveals it.
+        """
+        found = self._shared.get(uid)
+        return (found is not None and found.owner == owner) or self.token_keys.find_shared(owner, uid) is not None
 
     def changes(self, owner: str) -> trio.Lock:
         """Returns the lock that serialises read-modify-write operations on an owner's objects."""

@@ -79,6 +79,13 @@ HANDLERS: Final[Mapping[Operation, Handler]] = {
 
 UNRECORDED: Final = frozenset({Operation.DISCOVER_VERSIONS, Operation.QUERY})
 """Operations that aren't logged, because they don't involve an object."""
+_WITHOUT_OBJECT: Final = UNRECORDED | {
+    Operation.CREATE,
+    Operation.CREATE_KEY_PAIR,
+    Operation.REGISTER,
+    Operation.LOCATE,
+}
+"""Operations that don't name an existing object."""
 
 
 class KmipOperations:
@@ -133,7 +140,7 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         operation, fields = Operation(item.operation), Fields(item.payload)
         if not call.client.may(operation):
             return (), _not_permitted(call, operation, fields)
-        if Fields(item.payload).all(Tag.UNIQUE_IDENTIFIER):  # Reading consumes a field, so leave `fields` alone.
+        if operation not in _WITHOUT_OBJECT:  # Reading consumes a field, so this leaves `fields` to the handler.
             await call.keeper.fetch_if_missing(call.client, call.about(Fields(item.payload)))
         return await HANDLERS[operation](call, fields), None
     except KmipRefusal as refusal:

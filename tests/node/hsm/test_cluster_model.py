@@ -39,7 +39,7 @@ from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
-from keycluster.node.hsm.kmip.spec import Operation, RevocationReason
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason
 from keycluster.node.hsm.kmip.ttlv import date, text
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.backup_client import fetch_backup
@@ -641,8 +641,11 @@ class Model:
         await self._isolate(c)
         await self.generate_key(a)
         key, label = self.items[-1], name(self.random.randbytes(8).hex())
-        assert (await call(a, *create(label))).refusal is None
+        created = await call(a, *create(label))
+        assert created.refusal is None
         for node in (b, c):
+            got = await call(node, Operation.GET, [created.payload[-1]])
+            assert got.refusal is None or got.refusal.reason is ResultReason.GENERAL_FAILURE, "an object is denied"
             located = await call(node, Operation.LOCATE, [label])
             assert located.payload or located.refusal, "a complete list lacks a key"
             page = await node.commands.carry_out(replace(self.owner), ListObjects(key.name[:-1]), b"")

@@ -11,7 +11,7 @@ from keycluster.node.hsm.kmip.spec import Operation, ResultReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, decode, enumeration, structure, text
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.full import FULL
-from tests.support.node.hsm.kmip.kmip_cluster import KmipCluster, attribute, create, kmip_cluster, named, request
+from tests.support.node.hsm.kmip.kmip_cluster import KmipCluster, attribute, create, kmip_cluster, name, named, request
 from tests.support.node.hsm.token.tokens import KINDS_WITH_NIGHTLY_PKCS11
 
 CLIENT = KmipClient("kmip/db", "db")
@@ -101,3 +101,48 @@ async def test_only_a_member_that_can_know_says_that_an_object_doesnt_exist(tmp_
         newer = await created_at(cluster, 0)
         assert (await ask(cluster, 2, Operation.GET, newer)).refusal.reason is ResultReason.GENERAL_FAILURE
         assert (await ask(cluster, 2, Operation.GET, older)).refusal is None
+
+
+@pytest.mark.virtual_time
+async def test_locate_finds_an_object_that_the_member_wasnt_sent(tmp_path: Path, monkeypatch) -> None:
+    """The third member reaches both others, but the creator hasn't reconnected to it. A client that found nothing
+    would create a second key."""
+    async with kmip_cluster(tmp_path, azs="abc") as cluster:
+        others = cluster.hsm.running[0].others
+        monkeypatch.setattr(others, "tell", lambda records, only=None, tell=others.tell: tell(records, only={"hsm-b"}))
+        uid = await created_at(cluster, 0)
+        assert (await ask(cluster, 2, Operation.LOCATE)).payload == (uid,)
+
+
+@pytest.mark.virtual_time
+async def test_a_creator_that_missed_the_acknowledgement_doesnt_deny_the_object(tmp_path: Path, monkeypatch) -> None:
+    """It withholds its own copy, while the other members serve theirs."""
+    async with kmip_cluster(tmp_path, azs="abc") as cluster:
+        await created_at(cluster, 0)
+        creator = cluster.hsm.running[0]
+        tell = creator.others.tell
+
+        async def lose_acknowledgements(records, *, only=None):
+            told = await tell(records, only=only)
+            if not any(map(creator.sharing.store.is_withheld, records)):
+                return told
+            await cluster.hsm.cut(0, 1)
+            await cluster.hsm.cut(0, 2)
+            return set()
+
+        monkeypatch.setattr(creator.others, "tell", lose_acknowledgements)
+        operation, fields = create(name("new"))
+        assert (await ask(cluster, 0, operation, *fields)).refusal is not None
+        await ask(cluster, 1, operation, *fields)  # The client's retry.
+        [uid] = (await ask(cluster, 1, Operation.LOCATE, name("new"))).payload
+        assert (await ask(cluster, 0, Operation.GET, uid)).refusal.reason is ResultReason.GENERAL_FAILURE
+
+
+@pytest.mark.virtual_time
+async def test_a_stray_identifier_is_invalid_also_at_a_member_that_is_cut_off(tmp_path: Path) -> None:
+    async with kmip_cluster(tmp_path, azs="abc") as cluster:
+        await cluster.hsm.cut(0, 2)
+        await cluster.hsm.cut(1, 2)
+        for operation, fields in (create(), (Operation.QUERY, ()), (Operation.LOCATE, ())):
+            answer = await ask(cluster, 2, operation, *fields, named("stray"))
+            assert answer.refusal.reason is ResultReason.INVALID_FIELD
