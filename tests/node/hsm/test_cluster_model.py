@@ -644,12 +644,12 @@ class Model:
         created = await call(a, *create(label))
         assert created.refusal is None
         for node in (b, c):
-            got = await call(node, Operation.GET, [created.payload[-1]])
-            assert got.refusal is None or got.refusal.reason is ResultReason.GENERAL_FAILURE, "an object is denied"
             located = await call(node, Operation.LOCATE, [label])
             assert located.payload or located.refusal, "a complete list lacks a key"
             page = await node.commands.carry_out(replace(self.owner), ListObjects(key.name[:-1]), b"")
             assert page.is_complete is any(each.name == key.name for each in page.objects)
+            got = await call(node, Operation.GET, [created.payload[-1]])
+            assert got.refusal is None or got.refusal.reason is ResultReason.GENERAL_FAILURE, "an object is denied"
 
     # Checks.
 
