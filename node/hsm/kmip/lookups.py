@@ -44,10 +44,10 @@ async def locate(call: Call, fields: Fields) -> Payload:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "Maximum Items and Offset Items can't be negative")
     wanted = [_wanted(read_attribute(item)) for item in items]
     storage = StorageStatus.ONLINE if status is None else StorageStatus(status)
-    may_lack_objects = await call.keeper.may_lack_objects()
+    may_lack_objects = await call.keeper.may_lack_objects(call.client)
     found = await _search(call, wanted, storage)
     if not found and not may_lack_objects:  # A member that has just restarted may not have been sent a new object.
-        may_lack_objects = await call.keeper.fetch(call.client)
+        may_lack_objects = await call.keeper.may_lack_objects(call.client, always_poll=True)
         found = await _search(call, wanted, storage)
     if not found and may_lack_objects:  # Rule H5.
         raise HsmRefusal(HsmCode.NOT_READY, "another member may have such an object")

@@ -50,13 +50,13 @@ class ManagedObjectStore:
         self._entropy = entropy
         self._changing: dict[str, trio.Lock] = {}
 
-    async def may_lack_objects(self) -> bool:
-        return await self._shared.may_lack_objects()
+    async def may_lack_objects(self, client: KmipClient, *, always_poll: bool = False) -> bool:
+        """Whether this member may lack objects that others have.
 
-    async def fetch(self, client: KmipClient) -> bool:
-        """Polls the other members. Returns whether this member may still lack objects that they have."""
-        may_lack_objects = await self._shared.may_lack_objects(always_poll=True)
-        await self.host.check(client)  # The poll may have brought the client's revocation along with its objects.
+        Polls the other members first if one of them is unreachable, or with `always_poll`.
+        """
+        may_lack_objects = await self._shared.may_lack_objects(always_poll=always_poll)
+        await self.host.check(client)  # A poll may have brought the client's revocation along with its objects.
         return may_lack_objects
 
     async def fetch_if_missing(self, client: KmipClient, uid: str) -> None:
@@ -70,7 +70,7 @@ class ManagedObjectStore:
         #   3. The client asks C for the key before C's next poll, and is told that it doesn't exist.
         if self._has(client.owner, uid):
             return
-        if await self.fetch(client) and not self._has(client.owner, uid):
+        if await self.may_lack_objects(client, always_poll=True) and not self._has(client.owner, uid):
             raise HsmRefusal(HsmCode.NOT_READY, "another member may have this object")
 
     def _has(self, owner: str, uid: str) -> bool:

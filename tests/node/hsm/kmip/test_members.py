@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from keycluster.cluster.wire.hsm import Spread
+from keycluster.cluster.wire.hsm_officer import DeleteUser
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.messages import Response, read_request
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason, State, Tag
@@ -146,3 +148,17 @@ async def test_a_stray_identifier_is_invalid_also_at_a_member_that_is_cut_off(tm
         for operation, fields in (create(), (Operation.QUERY, ()), (Operation.LOCATE, ())):
             answer = await ask(cluster, 2, operation, *fields, named("stray"))
             assert answer.refusal.reason is ResultReason.INVALID_FIELD
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("operation", [Operation.GET, Operation.LOCATE])
+async def test_a_poll_that_brings_the_clients_revocation_doesnt_serve_it(tmp_path: Path, operation: Operation) -> None:
+    """The third member has missed both the object and the revocation, so it admits the request."""
+    async with kmip_cluster(tmp_path, azs="abc") as cluster:
+        await cluster.hsm.cut(0, 2)
+        uid = await created_at(cluster, 0)
+        async with cluster.hsm.officer.link(cluster.hsm.members[0]) as link:
+            await link.ask(DeleteUser(CLIENT.name), Spread)
+        assert not cluster.hsm.running[2].users.is_shut_out(CLIENT.name)
+        answer = await ask(cluster, 2, operation, *([uid] if operation is Operation.GET else []))
+        assert answer.refusal.reason is ResultReason.PERMISSION_DENIED
