@@ -25,6 +25,10 @@ def time_out_delivery(monkeypatch, before=lambda: None):
     monkeypatch.setattr(Connection, "ask", ask_or_time_out)
 
 
+def is_connected(region, node):
+    return any(node in region.node(name).member.peers.connected() for name in ("n0", "n1", "n2"))
+
+
 async def test_a_running_node_that_doesnt_respond_stays(tmp_path, monkeypatch):
     async with patient_region(tmp_path, azs="abca") as patient:
         time_out_delivery(monkeypatch)
@@ -63,12 +67,9 @@ async def test_a_node_that_dies_while_it_is_asked_is_removed(tmp_path, monkeypat
     async with patient_region(tmp_path, azs="abca") as patient:
         region, token = patient.region, trio.lowlevel.current_trio_token()
 
-        def is_connected():
-            return any("n3" in region.node(name).member.peers.connected() for name in ("n0", "n1", "n2"))
-
         async def kill():
             await region.kill("n3")
-            await region.until(lambda: not is_connected())
+            await region.until(lambda: not is_connected(region, "n3"))
 
         time_out_delivery(monkeypatch, before=lambda: trio.from_thread.run(kill, trio_token=token))
         await patient.run("node remove n3")
@@ -82,3 +83,21 @@ async def test_a_node_that_the_endpoints_file_lacks_is_asked_to_deliver(tmp_path
         await patient.run("node remove n3")
         assert "can't be asked" not in patient.errors
         assert "of n3: it has part of the audit trail" in patient.errors
+
+
+async def test_a_node_is_not_down_just_because_no_node_gives_a_second_status(tmp_path, monkeypatch):
+    """The first status lacks n3, and the command can't compare it with any other node's view."""
+    async with patient_region(tmp_path, azs="abca") as patient:
+        region, node_status = patient.region, KeyClient.node_status
+
+        async def time_out_single_nodes(client, **options):
+            if len(client.statistics()) == 1:
+                raise DeadlineExceeded("no response to NodeStatus within the timeout")
+            return await node_status(client, **options)
+
+        await region.kill("n3")
+        await region.until(lambda: not is_connected(region, "n3"))
+        monkeypatch.setattr(KeyClient, "node_status", time_out_single_nodes)
+        await patient.run("node remove n3", status=1)
+        assert "it is unknown whether n3 is down" in patient.errors
+        await patient.run("node remove n3 --yes")

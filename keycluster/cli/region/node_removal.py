@@ -35,7 +35,7 @@ class Loss:
 
     text: str
     is_avoidable: bool = False
-    """Whether the node is running, and will deliver the records once its spool and its object store work."""
+    """Whether the node may be running, so that it can still deliver the records."""
     remedy: str = "let it deliver its records"
 
 
@@ -72,12 +72,10 @@ async def _loss(client: "KeyClient", options: argparse.Namespace) -> Loss | None
     from keycluster.client.errors import KeyclusterError
 
     node, timeout_s = options.node, min(options.timeout, ASK_S_MAX)
-    member = await _undrained_member(client, options)
-    if member is None:
-        return None
-    if member.version is None:
-        return _loss_of_dead(node)
-    if member.version < features.AUDIT_DRAINS.since:
+    member = await _member_to_ask(client, options)
+    if member is None or isinstance(member, Loss):
+        return member
+    if (member.version or 0) < features.AUDIT_DRAINS.since:
         return Loss(
             f"{node} runs an older release, which doesn't drain its audit spool. The records of its last five minutes "
             "will be lost; upgrade it first to keep them"
@@ -88,9 +86,8 @@ async def _loss(client: "KeyClient", options: argparse.Namespace) -> Loss | None
     except (KeyclusterError, ValueError) as error:
         # The error doesn't show whether the node has died meanwhile: a running node times out too if its disk or its
         # store is slow. Only the region's connections to it do.
-        member = await _undrained_member(client, options)
-        if member is not None and member.version is None:
-            return _loss_of_dead(node)
+        if isinstance(loss := await _member_to_ask(client, options), Loss):
+            return loss
         return Loss(
             f"{node} can't be asked about its audit spool ({error}). Records that it can't deliver will be lost",
             is_avoidable=True,
@@ -98,11 +95,11 @@ async def _loss(client: "KeyClient", options: argparse.Namespace) -> Loss | None
         )
 
 
-async def _undrained_member(client: "KeyClient", options: argparse.Namespace) -> "MemberStatus | None":
-    """Returns the node's status, or None if it has no records to lose. Its `version` is None if it is down.
+async def _member_to_ask(client: "KeyClient", options: argparse.Namespace) -> "MemberStatus | Loss | None":
+    """Returns the node's status if it runs, the loss if it isn't seen to run, or None if it has no records to lose.
 
-    A node is down only if it gives no status, and no node that gives one is connected to it. One node's view isn't
-    enough: that node may itself be cut off, or have the only broken link.
+    A node is down only if it gives no status, while others give theirs and none of those is connected to it. The first
+    status isn't enough: its node may itself be cut off, or have the only broken link.
     """
     from keycluster.cli.region.node_reports import STATUS_S_MAX, RegionReports
 
@@ -115,8 +112,11 @@ async def _undrained_member(client: "KeyClient", options: argparse.Namespace) ->
     reports = RegionReports(read_region(endpoints_file(options), options.region))
     await reports.collect(min(options.timeout, STATUS_S_MAX))
     # Each status has the versions of its own node and of that node's connected peers.
-    views = (one for report in reports.answers.values() if report.status for one in report.status.members)
-    return next((one for one in views if one.node_id == node and one.version is not None), member)
+    views = [one for report in reports.answers.values() if report.status for one in report.status.members]
+    if not views:
+        text = f"no node gave its status in time, so it is unknown whether {node} is down or has audit records to lose"
+        return Loss(text, is_avoidable=True, remedy="check the region with `keycluster status`")
+    return next((one for one in views if one.node_id == node and one.version is not None), _loss_of_dead(node))
 
 
 def _loss_of_dead(node: str) -> Loss:
