@@ -7,7 +7,7 @@
 A member that has missed a request's deadline and been silent since is *doubted*: it gets no more requests, and is
 probed with a request for one random byte. If it responds, it was only slow. Otherwise it is considered hung, and is
 *away*. Requests wait for a member that is connecting or doubted, because it may soon be ready, but not for one that is
-away.
+away. `redial` moves a member from away back to connecting.
 """
 
 import random
@@ -99,6 +99,8 @@ class MemberLink:
         self._link: HsmLink | None = None
         self._nursery: trio.Nursery | None = None
         self._backoff = Backoff(first_s=PAUSE_S_MIN, longest_s=PAUSE_S_MAX)
+        self._pause = trio.CancelScope()
+        """Covers the pause before the next connection attempt."""
         self._was_steady = False
         self._silent_since: float | None = None
         """Time at which the first request after the HSM's last response was sent, or None if none has been sent."""
@@ -137,6 +139,12 @@ class MemberLink:
         self._link = None
         self.scope.cancel()
 
+    def redial(self) -> None:
+        """If the HSM is away, ends the pause before the next connection attempt, and has requests wait for it."""
+        if self.state is LinkState.AWAY:
+            self._pause.cancel()
+            self._become(LinkState.CONNECTING)
+
     async def run(self) -> None:
         with self.scope:
             while True:
@@ -144,7 +152,8 @@ class MemberLink:
                 trouble = await self._serve()
                 if not self._was_steady:
                     self._go_away(trouble)
-                    await trio.sleep(self._backoff.take() * self._jitter.uniform(0.5, 1.0))
+                    with trio.CancelScope() as self._pause:
+                        await trio.sleep(self._backoff.take() * self._jitter.uniform(0.5, 1.0))
 
     async def _serve(self) -> str:
         """Connects, logs in and serves until the connection is lost. Returns the reason."""

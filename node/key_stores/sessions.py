@@ -70,6 +70,8 @@ class StoreSession:
         self._begin = begin
         self._links: dict[NodeId, MemberLink] = {}
         self._moved = trio.Event()
+        self._last_ready: MemberLink | None = None
+        """One of the links that were ready after the last state change."""
 
     def follow(self, wanted: Mapping[NodeId, HsmAccess]) -> None:
         """Closes the links that aren't in `wanted` or have changed, and opens the missing ones."""
@@ -83,7 +85,16 @@ class StoreSession:
         self.moved()
 
     def moved(self) -> None:
-        """Wakes the tasks that are waiting for an HSM."""
+        """Wakes the tasks that are waiting for an HSM. If the last ready HSM was just lost, redials the others."""
+        was_ready, self._last_ready = self._last_ready, self.ready()
+        if was_ready is not None and self._last_ready is None:
+            # Otherwise a rolling restart would fail requests although an HSM serves:
+            #   1. A stops, and its link pauses for longer after each failed attempt.
+            #   2. A serves again, so the operator stops B.
+            #   3. Requests find both away until A's pause ends.
+            for link in self._links.values():
+                if link is not was_ready:
+                    link.redial()
         self._moved.set()
         self._moved = trio.Event()
 

@@ -3,11 +3,14 @@
 from pathlib import Path
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.key_stores.records import hsm_cluster_row, load_hsm_cluster
 from keycluster.cluster.schema.records import Table
+from keycluster.node.key_stores import member_link
 from keycluster.node.key_stores.member_link import LinkState
+from keycluster.node.key_stores.sessions import NoHsmReady
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.node.key_stores.region_with_store import STORE, RegionWithStore, region_with_store
 
@@ -54,3 +57,35 @@ async def test_wrong_password_does_not_lock_kmsuser(tmp_path: Path) -> None:
         region.disconnect()
         region.add_store(STORE)
         await region.until_ready()
+
+
+@pytest.mark.slow
+async def test_a_rolling_restart_leaves_no_request_without_an_hsm(tmp_path: Path, monkeypatch) -> None:
+    """The first HSM is back, but this node is still pausing before its next attempt when the second one stops."""
+    monkeypatch.setattr(member_link, "PAUSE_S_MIN", 600)
+    monkeypatch.setattr(member_link, "PAUSE_S_MAX", 600)
+    async with region_with_store(tmp_path) as region:
+        for place, stopped, running in ((0, "hsm-a", "hsm-b"), (1, "hsm-b", "hsm-a"), (0, "hsm-a", "hsm-b")):
+            await region.cluster.stop(place)
+            await region.cluster.until(lambda stopped=stopped: states(region)[stopped] is LinkState.AWAY)
+            await region.key_stores.until_ready(STORE, deadline=trio.current_time() + 20)
+            assert states(region)[running] is LinkState.READY
+            await region.cluster.start(place)
+            await region.cluster.until_all_serve()
+
+
+@pytest.mark.slow
+async def test_hsms_that_are_all_down_are_dialled_with_backoff(tmp_path: Path, monkeypatch) -> None:
+    """Losing the last HSM causes one more attempt at the other. Neither its failure nor a request causes another."""
+    monkeypatch.setattr(member_link, "PAUSE_S_MIN", 600)
+    monkeypatch.setattr(member_link, "PAUSE_S_MAX", 600)
+    async with region_with_store(tmp_path) as region:
+        await region.cluster.stop(0)
+        await region.until_states({LinkState.AWAY: 1})
+        await region.cluster.stop(1)
+        await region.until_states({LinkState.AWAY: 2})
+        for _ in range(20):
+            with pytest.raises(NoHsmReady):
+                await region.key_stores.until_ready(STORE, deadline=trio.current_time() + 20)
+            assert set(states(region).values()) == {LinkState.AWAY}
+            await trio.sleep(0.01)
