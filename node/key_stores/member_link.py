@@ -100,7 +100,8 @@ class MemberLink:
         self._nursery: trio.Nursery | None = None
         self._backoff = Backoff(first_s=PAUSE_S_MIN, longest_s=PAUSE_S_MAX)
         self._pause = trio.CancelScope()
-        """Covers the pause before the next connection attempt."""
+        """Covers the pause after a connection attempt. It exists from the attempt's start, so that `redial` isn't lost
+        on an attempt that began while the HSM was still down."""
         self._was_steady = False
         self._silent_since: float | None = None
         """Time at which the first request after the HSM's last response was sent, or None if none has been sent."""
@@ -148,11 +149,11 @@ class MemberLink:
     async def run(self) -> None:
         with self.scope:
             while True:
-                self._was_steady = False
+                self._was_steady, self._pause = False, trio.CancelScope()
                 trouble = await self._serve()
                 if not self._was_steady:
                     self._go_away(trouble)
-                    with trio.CancelScope() as self._pause:
+                    with self._pause:
                         await trio.sleep(self._backoff.take() * self._jitter.uniform(0.5, 1.0))
 
     async def _serve(self) -> str:

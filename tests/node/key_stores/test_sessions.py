@@ -1,13 +1,16 @@
 """HSM sessions follow the store's password, HSMs and connection state."""
 
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.schema.key_stores.records import hsm_cluster_row, load_hsm_cluster
 from keycluster.cluster.schema.records import Table
+from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.key_stores import member_link
 from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import NoHsmReady
@@ -89,3 +92,33 @@ async def test_hsms_that_are_all_down_are_dialled_with_backoff(tmp_path: Path, m
                 await region.key_stores.until_ready(STORE, deadline=trio.current_time() + 20)
             assert set(states(region).values()) == {LinkState.AWAY}
             await trio.sleep(0.01)
+
+
+@pytest.mark.slow
+async def test_a_redial_isnt_lost_on_an_attempt_that_has_already_begun(tmp_path: Path, monkeypatch) -> None:
+    """The attempt began while the first HSM's machine was off, and fails only after the second HSM has stopped."""
+    attempts, fail = [], trio.Event()
+    connected = member_link.connected
+
+    @asynccontextmanager
+    async def fail_first_attempt_late(member, **how):
+        attempts.append(member.node)
+        if len(attempts) == 1:
+            await fail.wait()
+            raise LinkLost("no route to host")
+        async with connected(member, **how) as link:
+            yield link
+
+    monkeypatch.setattr(member_link, "STEADY_S", 600)
+    monkeypatch.setattr(member_link, "CONNECT_S_MAX", 600)
+    async with region_with_store(tmp_path) as region:
+        monkeypatch.setattr(member_link, "connected", fail_first_attempt_late)
+        await region.cluster.stop(0)
+        await region.cluster.until(lambda: attempts == ["hsm-a"])
+        monkeypatch.setattr(Backoff, "take", lambda backoff: 600)
+        await region.cluster.start(0)
+        await region.cluster.until_all_serve()
+        await region.cluster.stop(1)
+        await region.cluster.until(lambda: states(region)["hsm-b"] is LinkState.AWAY)
+        fail.set()
+        await region.cluster.until(lambda: states(region)["hsm-a"] is LinkState.READY)
