@@ -2,6 +2,8 @@
 
 The node copies its latest state to a file next to its stores, verifies every row of the copy, and encrypts each part on
 request. The copy retains data that the region may delete later, so it is erased within about a minute of the last read.
+
+The copy is on the stores' disk, so any disk error on it raises a `StoreError`, as one on a store does.
 """
 
 from dataclasses import dataclass
@@ -21,6 +23,7 @@ from keycluster.cluster.schema.region.backups import SetRecoveryKey, load_recove
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.rotation import load_generations
+from keycluster.cluster.store.errors import store_errors
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import (
     ConflictException,
@@ -114,7 +117,7 @@ class BackupProducer:
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=copy.snapshot,
-                snapshot_bytes=self._disk.size(self._path),
+                snapshot_bytes=_size(self._disk, self._path),
                 generations=generations,
                 entropy=self._entropy,
             )
@@ -168,16 +171,23 @@ class BackupProducer:
 
     async def _erase(self) -> None:
         self._backup = None
-        await self._disk.run(lambda: self._disk.remove(self._path))
+        with store_errors(self._path):
+            await self._disk.run(lambda: self._disk.remove(self._path))
 
 
 def part_checksums(disk: Disk, path: Path) -> tuple[bytes, ...]:
     """Returns the checksum of each part of a copy of the state. Blocking."""
-    return tuple(_read_part(disk, path, number)[1] for number in range(-(-disk.size(path) // PART_BYTES)))
+    return tuple(_read_part(disk, path, number)[1] for number in range(-(-_size(disk, path) // PART_BYTES)))
+
+
+def _size(disk: Disk, path: Path) -> int:
+    with store_errors(path):
+        return disk.size(path)
 
 
 def _read_part(disk: Disk, path: Path, number: int) -> tuple[bytes, bytes]:
-    content = disk.read_at(path, number * PART_BYTES, PART_BYTES)
+    with store_errors(path):
+        content = disk.read_at(path, number * PART_BYTES, PART_BYTES)
     return content, sha256(content).digest()
 
 

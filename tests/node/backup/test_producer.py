@@ -1,5 +1,6 @@
 """A node's copies of the state for backups: who may get one, and their cleanup."""
 
+import errno
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -13,6 +14,7 @@ from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.schema.records import ONLY_ROW, Table, encode_record
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.store.errors import StoreFailed
 from keycluster.cluster.types import ClusterTime, NodeId, Term
 from keycluster.cluster.wire.errors import (
     ConflictException,
@@ -175,3 +177,18 @@ async def test_no_backup_is_better_than_a_bad_one(
         await maker.begin()
     with pytest.raises(refusal, match=text):
         await maker.begin()
+
+
+@pytest.mark.parametrize("operation", ["read_at", "remove", "size"])
+async def test_a_disk_error_on_the_copy_is_a_store_failure(maker: BackupProducer, monkeypatch, operation) -> None:
+    """A bare OSError would pass for a bug, and the node would go on serving from the failed disk."""
+
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    async def back_up():
+        await maker.read((await maker.begin()).id, 0)
+
+    monkeypatch.setattr(InlineDisk, operation, fail)
+    with pytest.raises(StoreFailed, match="copy: the disk failed"):
+        await back_up()
