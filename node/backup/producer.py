@@ -3,13 +3,15 @@
 The node copies its latest state to a file next to its stores, verifies every row of the copy, and encrypts each part on
 request. The copy retains data that the region may delete later, so it is erased within about a minute of the last read.
 
-The copy is on the stores' disk, so any disk error on it raises a `StoreError`, as one on a store does.
+A disk error while the copy is made raises a `StoreError`, as it does for any snapshot. After that the copy is
+expendable: if it is deleted, altered or unreadable, only its backup fails, and the node goes on serving.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 import trio
@@ -44,6 +46,8 @@ LOOK_EVERY_S: Final = 10.0
 ID_BYTES: Final = 16
 
 log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -81,6 +85,8 @@ class BackupProducer:
         self._entropy = entropy
         self._disk = disk
         self._backup: Backup | None = None
+        self._may_have_copy = False
+        """Whether the file may exist. It can without a backup, after `begin` or an erasure has failed."""
         self._turn = trio.Lock()
         """Locks the copy of the state. The cleanup also takes this lock, so conflicts are detected by `_beginning`."""
         self._beginning = trio.Lock()
@@ -97,6 +103,8 @@ class BackupProducer:
             raise ConflictException("Another backup is being fetched from this node: try another node, or retry later")
         async with self._beginning, self._turn:
             await self._erase()
+            if self._may_have_copy:
+                raise KMSInternalException("This node can't erase its previous copy of the state. Try another node.")
             if not self._consensus.may_serve():
                 raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
             view = self._consensus.view
@@ -108,6 +116,7 @@ class BackupProducer:
                 raise LimitExceededException(
                     "This node's disk has too little free space for a copy of the state: try another node"
                 ) from None
+            size = await self._read_copy(lambda: self._disk.size(self._path))
             head, cipher = begin_backup(
                 key,
                 region=self._region,
@@ -117,7 +126,7 @@ class BackupProducer:
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=copy.snapshot,
-                snapshot_bytes=_size(self._disk, self._path),
+                snapshot_bytes=size,
                 generations=generations,
                 entropy=self._entropy,
             )
@@ -128,6 +137,7 @@ class BackupProducer:
 
     async def _copy(self) -> tuple[StateCopy, Generations]:
         """Copies the state and returns all domain keys with it, since the region may rotate them during the copy."""
+        self._may_have_copy = True
         with self._keyring.pinned():
             copy = await self._consensus.copy_state(self._path)
             await self._consensus.settled(copy.snapshot.index)  # The copy may be ahead of the view and the keyring.
@@ -144,7 +154,7 @@ class BackupProducer:
                 raise NotFoundException("This node no longer has the backup: start a new one")
             backup.read_at = trio.current_time()
             backup.is_read = backup.is_read or number == backup.parts - 1
-            plain, checksum = await self._disk.run(lambda: _read_part(self._disk, self._path, number))
+            plain, checksum = await self._read_copy(lambda: _read_part(self._disk, self._path, number))
             if checksum != backup.checksums[number]:  # Once encrypted, the damage would pass as authentic.
                 await self._erase()
                 log.error("the disk has altered a backup's verified copy of the state", path=str(self._path))
@@ -157,11 +167,11 @@ class BackupProducer:
         while True:
             await trio.sleep(LOOK_EVERY_S)
             async with self._turn:
-                if self._backup is not None and not self._is_fetched(self._backup):
+                if self._may_have_copy and (self._backup is None or not self._is_fetched(self._backup)):
                     await self._erase()
 
     async def discard(self) -> None:
-        """Erases the copy of the state now."""
+        """Erases the copy of the state now. If that fails, `run` or the next `begin` tries again."""
         async with self._turn:
             await self._erase()
 
@@ -169,25 +179,34 @@ class BackupProducer:
         """Whether a client is still downloading the backup."""
         return not backup.is_read and trio.current_time() - backup.read_at <= KEPT_S
 
+    async def _read_copy(self, read: Callable[[], T]) -> T:
+        """Runs a blocking read of the copy. If that fails, ends the backup and raises KmsError."""
+        try:
+            return await self._disk.run(read)
+        except OSError as error:
+            log.warning("can't read a backup's copy of the state", path=str(self._path), reason=str(error))
+        await self._erase()
+        raise KMSInternalException("This node can't read its copy of the state. Try another node of the region.")
+
     async def _erase(self) -> None:
-        self._backup = None
-        with store_errors(self._path):
+        """Ends the backup and removes the copy. A failure is only logged, so that it hides no earlier error."""
+        self._backup, self._may_have_copy = None, True
+        try:
             await self._disk.run(lambda: self._disk.remove(self._path))
+        except OSError as error:
+            log.warning("can't erase a backup's copy of the state", path=str(self._path), reason=str(error))
+        else:
+            self._may_have_copy = False
 
 
 def part_checksums(disk: Disk, path: Path) -> tuple[bytes, ...]:
-    """Returns the checksum of each part of a copy of the state. Blocking."""
-    return tuple(_read_part(disk, path, number)[1] for number in range(-(-_size(disk, path) // PART_BYTES)))
-
-
-def _size(disk: Disk, path: Path) -> int:
+    """Returns the checksum of each part of a copy of the state. Blocking. Raises `StoreError`."""
     with store_errors(path):
-        return disk.size(path)
+        return tuple(_read_part(disk, path, number)[1] for number in range(-(-disk.size(path) // PART_BYTES)))
 
 
 def _read_part(disk: Disk, path: Path, number: int) -> tuple[bytes, bytes]:
-    with store_errors(path):
-        content = disk.read_at(path, number * PART_BYTES, PART_BYTES)
+    content = disk.read_at(path, number * PART_BYTES, PART_BYTES)
     return content, sha256(content).digest()
 
 

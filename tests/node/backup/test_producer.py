@@ -14,7 +14,6 @@ from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.schema.records import ONLY_ROW, Table, encode_record
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.records import RegionRecord
-from keycluster.cluster.store.errors import StoreFailed
 from keycluster.cluster.types import ClusterTime, NodeId, Term
 from keycluster.cluster.wire.errors import (
     ConflictException,
@@ -179,16 +178,55 @@ async def test_no_backup_is_better_than_a_bad_one(
         await maker.begin()
 
 
-@pytest.mark.parametrize("operation", ["read_at", "remove", "size"])
-async def test_a_disk_error_on_the_copy_is_a_store_failure(maker: BackupProducer, monkeypatch, operation) -> None:
-    """A bare OSError would pass for a bug, and the node would go on serving from the failed disk."""
+def fail(*_):
+    raise OSError(errno.EMFILE, "Too many open files")
 
-    def fail(*_):
-        raise OSError(errno.EIO, "Input/output error")
+
+@pytest.mark.parametrize("operation", ["read_at", "size"])
+async def test_an_unreadable_copy_costs_only_its_backup(maker: BackupProducer, monkeypatch, operation) -> None:
+    """A bare OSError would restart the archiver as if it had a bug, and a `StoreError` would stop the node."""
 
     async def back_up():
         await maker.read((await maker.begin()).id, 0)
 
-    monkeypatch.setattr(InlineDisk, operation, fail)
-    with pytest.raises(StoreFailed, match="copy: the disk failed"):
-        await back_up()
+    with monkeypatch.context() as patch:
+        patch.setattr(InlineDisk, operation, fail)
+        with pytest.raises(KMSInternalException, match="can't read its copy"):
+            await back_up()
+    await back_up()
+
+
+async def test_a_copy_that_cant_be_erased_is_erased_later(
+    maker: BackupProducer, tmp_path: Path, monkeypatch, autojump_clock
+) -> None:
+    async with trio.open_nursery() as nursery:
+        await nursery.start(maker.run)
+        await maker.begin()
+        with monkeypatch.context() as patch:
+            patch.setattr(InlineDisk, "remove", fail)
+            await maker.discard()
+            await trio.sleep(25)
+            with pytest.raises(KMSInternalException, match="can't erase"):
+                await maker.begin()
+        await trio.sleep(11)
+        assert not (tmp_path / "copy").exists()
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_copy_of_a_backup_that_never_began_is_erased(
+    maker: BackupProducer, consensus: CopyingConsensus, tmp_path: Path, monkeypatch, autojump_clock
+) -> None:
+    """The request's deadline passes after the copy is made."""
+
+    async def never(index):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(consensus, "settled", never)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(maker.run)
+        with trio.move_on_after(5):
+            await maker.begin()
+        assert (tmp_path / "copy").exists()
+        await trio.sleep(11)
+        assert not (tmp_path / "copy").exists()
+        nursery.cancel_scope.cancel()
