@@ -364,8 +364,9 @@ class StateStore:
 
     def fits_copy(self, folder: Path) -> bool:
         """Whether `folder` has space for a snapshot, plus headroom for concurrent writes. Blocking."""
-        size = self._disk.size(self._path)
-        return self._disk.free(folder) >= size + min(size, COPY_LEAVES_BYTES)
+        with store_errors(self._path):
+            size = self._disk.size(self._path)
+            return self._disk.free(folder) >= size + min(size, COPY_LEAVES_BYTES)
 
     def verify(self) -> None:
         """Runs a whole `verification`, which takes about 15 µs a row. Blocking. Raises `StoreDamaged`."""

@@ -79,6 +79,17 @@ def test_snapshot_carries_the_state_over(
     assert receiver.installed_index == 199
 
 
+def test_a_disk_error_while_measuring_the_space_is_a_store_failure(
+    disk: CrashDisk, sender: StateStore, monkeypatch
+) -> None:
+    def fail(folder):
+        raise OSError("Input/output error")
+
+    monkeypatch.setattr(disk, "free", fail)
+    with pytest.raises(StoreFailed, match="Input/output error"):
+        sender.fits_copy(Path())
+
+
 def test_snapshot_is_one_file_and_leaves_nothing_beside_it(disk: CrashDisk, sender: StateStore) -> None:
     """No WAL, journal or unfinished copy stays; a second one replaces the first."""
     sender.write_snapshot(OUT)
