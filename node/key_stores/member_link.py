@@ -100,8 +100,8 @@ class MemberLink:
         self._nursery: trio.Nursery | None = None
         self._backoff = Backoff(first_s=PAUSE_S_MIN, longest_s=PAUSE_S_MAX)
         self._pause = trio.CancelScope()
-        """Covers the pause after a connection attempt. It exists from the attempt's start, so that `redial` isn't lost
-        on an attempt that began while the HSM was still down."""
+        """Covers the pause after a connection attempt. It exists from the attempt's start, so that `redial` can cancel
+        it during the attempt."""
         self._was_steady = False
         self._silent_since: float | None = None
         """Time at which the first request after the HSM's last response was sent, or None if none has been sent."""
@@ -141,8 +141,11 @@ class MemberLink:
         self.scope.cancel()
 
     def redial(self) -> None:
-        """If the HSM is away, ends the pause before the next connection attempt, and has requests wait for it."""
-        if self.state is LinkState.AWAY:
+        """Unless the link is open, has requests wait for a new connection attempt, which begins without a pause.
+
+        An attempt that has already begun doesn't count: the HSM's machine may have been off then.
+        """
+        if self.state in (LinkState.AWAY, LinkState.CONNECTING):
             self._pause.cancel()
             self._become(LinkState.CONNECTING)
 
@@ -151,7 +154,7 @@ class MemberLink:
             while True:
                 self._was_steady, self._pause = False, trio.CancelScope()
                 trouble = await self._serve()
-                if not self._was_steady:
+                if not self._was_steady and not self._pause.cancel_called:
                     self._go_away(trouble)
                     with self._pause:
                         await trio.sleep(self._backoff.take() * self._jitter.uniform(0.5, 1.0))

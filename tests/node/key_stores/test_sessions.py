@@ -95,8 +95,13 @@ async def test_hsms_that_are_all_down_are_dialled_with_backoff(tmp_path: Path, m
 
 
 @pytest.mark.slow
-async def test_a_redial_isnt_lost_on_an_attempt_that_has_already_begun(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("steady_s", [600, 0], ids=["away", "connecting"])
+async def test_a_redial_isnt_lost_on_an_attempt_that_has_already_begun(tmp_path: Path, monkeypatch, steady_s) -> None:
     """The attempt began while the first HSM's machine was off, and fails only after the second HSM has stopped."""
+
+    class LinkBackoff(Backoff):
+        """Lets the test lengthen the links' pauses, and leave the HSMs' own as they are."""
+
     attempts, fail = [], trio.Event()
     connected = member_link.connected
 
@@ -109,16 +114,18 @@ async def test_a_redial_isnt_lost_on_an_attempt_that_has_already_begun(tmp_path:
         async with connected(member, **how) as link:
             yield link
 
-    monkeypatch.setattr(member_link, "STEADY_S", 600)
+    monkeypatch.setattr(member_link, "Backoff", LinkBackoff)
+    monkeypatch.setattr(member_link, "STEADY_S", steady_s)
     monkeypatch.setattr(member_link, "CONNECT_S_MAX", 600)
     async with region_with_store(tmp_path) as region:
         monkeypatch.setattr(member_link, "connected", fail_first_attempt_late)
         await region.cluster.stop(0)
         await region.cluster.until(lambda: attempts == ["hsm-a"])
-        monkeypatch.setattr(Backoff, "take", lambda backoff: 600)
+        monkeypatch.setattr(LinkBackoff, "take", lambda backoff: 600)
         await region.cluster.start(0)
         await region.cluster.until_all_serve()
         await region.cluster.stop(1)
         await region.cluster.until(lambda: states(region)["hsm-b"] is LinkState.AWAY)
         fail.set()
-        await region.cluster.until(lambda: states(region)["hsm-a"] is LinkState.READY)
+        await region.key_stores.until_ready(STORE, deadline=trio.current_time() + 20)
+        assert states(region)["hsm-a"] is LinkState.READY
