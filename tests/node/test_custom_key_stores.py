@@ -6,17 +6,11 @@ import pytest
 import trio
 
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.membership import version_raiser
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.key_stores.whole_nodes import ask, connect, create_store
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
 
 IN_FLIGHT = 8  # At each node.
-
-
-@pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 0.05)
 
 
 @pytest.mark.slow
@@ -36,7 +30,6 @@ async def test_disconnected_store_gives_nothing_at_any_node(tmp_path: Path) -> N
         await region.found("n0")
         await region.join("n1", az="b")
         await region.all_serve()
-        await region.until(lambda: region.node("n1").request_server.context.region_record.version > 1)
         store = await create_store(region, cluster)
         created = wire.CreateKeyRequest(origin="AWS_CLOUDHSM", custom_key_store_id=store)
         key = (await ask(region, "n0", "CreateKey", created)).key_metadata.key_id

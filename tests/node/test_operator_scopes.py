@@ -7,7 +7,6 @@ import pytest
 from keycluster import errors
 from keycluster.client.calls import reading
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.wire.shape import Shape
 from keycluster.node.identity.access_keys import AccessKeySecret
 from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, client_of, region_in_process
@@ -25,7 +24,6 @@ async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scop
     """That includes KMS, IAM and STS operations in its own account. It doesn't count as the last operator key."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
-        await region.until(lambda: region_version(region.node("n0").member.stores.state.view) >= 5)
         async with client_of(region, "n0") as operator:
             made = await operator.create_scoped_access_key(account=ACCOUNT, scope=scope)
             key = (await operator.create_key()).key_metadata.arn

@@ -95,7 +95,7 @@ async def test_version_rises_as_far_as_all_members_can_follow(tmp_path: Path) ->
 async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> None:
     """One that comes back, and one that wants to join: its token isn't used up."""
     async with region_in_process(tmp_path) as region:
-        await region.found("n0")
+        await region.found("n0", version=FIRST)
         await region.join("n1", az="b", role=MemberRole.LEARNER)
         await region.all_serve(voters=1)
         await region.until(lambda: version_at(region, "n0") == version_at(region, "n1") == KNOWN.newest)
@@ -110,7 +110,7 @@ async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> No
 async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It says so before the token is used up."""
     async with region_in_process(tmp_path) as region:
-        await region.found("n0")
+        await region.found("n0", version=FIRST)
         await region.until(lambda: version_at(region, "n0") == KNOWN.newest)
         with monkeypatch.context() as patch:
             patch.setattr(joining, "KNOWN", OLDER)
@@ -124,7 +124,7 @@ async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: p
     """Its admission command was built for the older version, and is rebuilt."""
     monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 1e6)
     async with region_in_process(tmp_path) as region:
-        await region.found("n0")
+        await region.found("n0", version=FIRST)
         member, propose = region.node("n0").member, Proposals.propose
 
         async def propose_late(proposals: Proposals, command: bytes) -> Outcome:
@@ -142,7 +142,7 @@ async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: p
 async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
     """It keeps the version across restarts."""
     async with region_in_process(tmp_path) as region:
-        await region.found("n0")
+        await region.found("n0", version=FIRST)
         await region.until(lambda: version_at(region, "n0") == KNOWN.newest)
         await region.stop("n0")
         await region.start("n0")
@@ -153,7 +153,7 @@ async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
 async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_path: Path) -> None:
     """A new member may get the rise by a snapshot instead of the log."""
     async with region_in_process(tmp_path) as region:
-        await region.found("n0")
+        await region.found("n0", version=FIRST)
         await region.until(lambda: version_at(region, "n0") == KNOWN.newest)
         region.node("n0").member.driver.retention = LogRetention(kept=0, kept_longest=0, slack=1)
         stores = region.node("n0").member.stores
@@ -170,7 +170,7 @@ async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_p
 async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path) -> None:
     """Another node's log doesn't open in its directory, so swapping logs can't make a voter forget its vote."""
     async with region_in_process(tmp_path) as region:
-        await region.found("n0")
+        await region.found("n0", version=FIRST)
         config = region.node("n0").config
         row = partial(load_member, region.node("n0").member.stores.state.view, NodeId("n0"))
         await region.until(lambda: bool(row().hybrid_key))

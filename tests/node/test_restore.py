@@ -9,7 +9,6 @@ import trio
 from keycluster import KeyClient, errors
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.members import load_members
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import NodeConfig
@@ -55,7 +54,6 @@ async def test_old_ciphertexts_open_in_a_restored_region(tmp_path: Path) -> None
     """All that was acknowledged before the backup is in it. A second node can join the new region under an old name."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
-        await region.until(lambda: region_version(region.node("n0").member.stores.state.view) >= 2)
         async with client_of(region, "n0") as client:
             await set_recovery_key(client)
             key = (await client.create_key()).key_metadata.arn

@@ -14,11 +14,9 @@ from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.region.recovery import recover_region
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
 from keycluster.cluster.schema.region.members import MemberRole, load_member
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.limits import NEWCOMERS
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.daemon.kms import failure_of, open_folder
@@ -88,7 +86,6 @@ async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
         for running in region.running.values():
             running.node.member.driver.retention = LogRetention(kept=8, slack=4)
         killed = region.node("n2")
-        await region.until(lambda: region_version(killed.member.stores.state.view) == KNOWN.newest)
         await region.until(lambda: not killed.member.driver.unwanted())  # A pending erasure would hide a missing one.
         old_key = await region.create_key("n2")
         await region.kill("n2")

@@ -13,8 +13,6 @@ import trio
 from botocore.exceptions import ClientError
 
 from keycluster.cluster.schema.region.members import MemberRole
-from keycluster.cluster.schema.region.records import region_version
-from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.use_reports import KeyUseReporter
@@ -80,7 +78,6 @@ async def test_all_nodes_know_what_a_stopped_one_did(tmp_path: Path, monkeypatch
         await region.found("n0")
         await region.join("n1", az="b", role=MemberRole.LEARNER)
         await region.all_serve(voters=1)
-        await region.until(lambda: region_version(region.node("n1").request_server.context.view) == KNOWN.newest)
         key = await region.create_key("n0")
 
         async def last(name: str) -> Any:

@@ -11,9 +11,7 @@ from keycluster.cluster.schema.audit.spools import load_spool, oldest_incident
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberState, load_member
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit_tools.checking.digest_files import load_public_keys
@@ -38,7 +36,6 @@ async def start_three(region: RegionInProcess) -> None:
     await region.join("n1", az="a")
     await region.join("n2", az="a")
     await region.all_serve(voters=3)
-    await region.until(lambda: region_version(view_of(region, "n0")) == KNOWN.newest)
 
 
 def view_of(region: RegionInProcess, name: str):

@@ -13,10 +13,8 @@ from keycluster.cluster.schema.commands import decode_command
 from keycluster.cluster.schema.keys.lifecycle import CreateKey
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import BeginRemoveMember
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit import write_auditor
 from keycluster.node.concurrency.actors import describe
 from keycluster.node.consensus.raft_driver import RaftDriver
@@ -42,8 +40,6 @@ async def three_nodes(region):
     await region.join("n1", az="b")
     await region.join("n2", az="c")
     await region.all_serve()
-    members = [running.node.member for running in region.running.values()]
-    await region.until(lambda: all(region_version(member.consensus.view) == KNOWN.newest for member in members))
 
 
 def on_disk(region, name):

@@ -16,7 +16,6 @@ import trio
 from keycluster.cli import main as cli_main
 from keycluster.cli.region import node_reports
 from keycluster.cluster.types import SECOND, WallTime
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import load_config, write_config
 from keycluster.node.consensus import disk_space
 from keycluster.node.membership import version_raiser
@@ -133,6 +132,4 @@ async def patient_region(
         for number, az in enumerate(azs[1:], start=1):
             await region.join(f"n{number}", az=az)
         await region.all_serve()
-        if not region.config("n0").hold_version:
-            await region.until(lambda: region.node("n0").member.region_version() == KNOWN.newest)
         yield Patient(region, folder)

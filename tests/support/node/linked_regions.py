@@ -15,7 +15,6 @@ import trio
 
 from keycluster import errors
 from keycluster.cluster.schema.multi_region.links import LinkState, load_link
-from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.admin import RegionLink
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -35,7 +34,6 @@ async def running_region(folder: Path, name: str, *, nodes: int = 1, archive=Non
     async with region_in_process(folder, name) as region:
         region.archive = archive
         await region.found("n0")
-        await region.until(lambda: region.node("n0").request_server.context.region_record.version == KNOWN.newest)
         for number in range(1, nodes):
             await region.join(f"n{number}", az="abc"[number % 3])
         await region.all_serve()

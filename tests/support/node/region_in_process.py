@@ -27,7 +27,7 @@ from keycluster.cluster.schema.records import decode_record
 from keycluster.cluster.schema.region.members import BeginRemoveMember, JoinTokenRecord, MemberRole
 from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
-from keycluster.cluster.versions import FIRST, Versions
+from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig, TimingConfig, load_config, write_config
@@ -120,11 +120,17 @@ class RegionInProcess:
 
     # Nodes
 
-    async def found(self, name: str, *, az: str = "a") -> None:
+    async def found(self, name: str, *, az: str = "a", version: int | None = None) -> None:
+        """Founds the region and starts its first node.
+
+        By default the region starts in the newest version that the node allows, as a real one does. In an older
+        `version`, the test's requests race with the leader, which soon raises it.
+        """
         config = self._config(name, az, MemberRole.VOTER)
+        version = version or config.hold_version or self.versions.get(name, THIS_RELEASE.versions).newest
         await trio.to_thread.run_sync(
             lambda: found_region(
-                config, account=ACCOUNT, access_key=ACCESS_KEY, environment=real_environment(), version=FIRST
+                config, account=ACCOUNT, access_key=ACCESS_KEY, environment=real_environment(), version=version
             )
         )
         await self.start(name)

@@ -9,8 +9,6 @@ import trio
 
 from keycluster.cluster.schema.audit.digests import load_audit_chain
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.region.records import region_version
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit_tools.checking.digest_files import load_public_keys
@@ -59,7 +57,6 @@ async def test_trail_is_sound_after_the_leader_was_killed(tmp_path: Path) -> Non
         await region.join("n1", az="b")
         await region.join("n2", az="c")
         await region.all_serve(voters=3)
-        await region.until(lambda: region_version(region.node("n0").request_server.context.view) == KNOWN.newest)
         await answer_and_deliver(region, 2)
         end = await sign(region, after=0)
         first = await region.leader()

@@ -21,8 +21,6 @@ import trio
 
 from keycluster.cluster.schema.audit.journal import load_change
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.region.records import region_version
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.dispatch import Serving
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.unsigned import on_record
@@ -187,8 +185,6 @@ def audited_node(folder: Path) -> Iterator[AuditedNode]:
             # The node serves all tests of a file, and each of them has its own timeout.
             async with region_in_process(folder, seconds_max=1_800) as region:
                 await region.found("n0")
-                consensus = region.node("n0").request_server.context.consensus
-                await region.until(lambda: region_version(consensus.view) == KNOWN.newest)
                 started.put(AuditedNode(region))
                 await done.wait()
         finally:

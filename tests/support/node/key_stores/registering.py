@@ -8,7 +8,6 @@ from typing import Any
 import trio
 
 from keycluster.cluster.schema.region.rotation import load_authority
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from tests.support.node.hsm.cluster_in_process import HsmCluster
@@ -37,9 +36,6 @@ def write_endpoints(folder: Path, region: RegionInProcess, access_key=ACCESS_KEY
 
 async def register(cluster: HsmCluster, region: RegionInProcess, folder: Path) -> Any:
     """Returns the output of `keycluster hsm register --json`."""
-    # A region is founded at version 1, which has no HSM clusters. Its leader raises the version a moment later.
-    contexts = [region.node(name).request_server.context for name in region.running]
-    await region.until(lambda: all(context.region_record.version == KNOWN.newest for context in contexts))
     tenant, disk = folder / "tenant", cluster.environment.disk
     if not tenant.exists():
         write_tenant(tenant, cluster.tenant, PASSPHRASE.encode(), disk=disk, entropy=cluster.environment.entropy)
