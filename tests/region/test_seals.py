@@ -123,9 +123,9 @@ def test_a_running_node_reports_its_dead_seal_and_gets_a_new_one(tmp_path):
 
         assert "mount its device" in machines.run("seal", "change", *machines.config("a"), "--sync", status=1)
         machines.add_seals("a", key_file_seal("new"), "--remove", "key-file")
-        metrics = machines.probe("a", "/metrics")
-        assert 'keycluster_seals{state="ok"} 1' in metrics
-        assert 'about="seal"' not in metrics
+        # The node caches its metrics for a second, and the two commands can take less.
+        wait_for(lambda: 'keycluster_seals{state="ok"} 1' in machines.probe("a", "/metrics"))
+        assert 'about="seal"' not in machines.probe("a", "/metrics")
         machines.kill("a")
         machines.start("a")
         machines.until_ready_says("a")
