@@ -6,15 +6,19 @@ boto3, at the public address in the file.
 
 import json
 import sys
+import time
 from pathlib import Path
 
 import boto3
 import trio
+from botocore.exceptions import SSLError
 
 from keycluster import KeyClient
 
 CALLERS = 20
 KEPT = Path("ciphertexts.json")
+PROXY_S_MAX = 3.0
+"""HAProxy checks each node once a second. After an outage of all nodes, it closes connections until a check passes."""
 
 
 async def main(endpoints: str, count: int, sealed: dict[str, str]) -> None:
@@ -41,8 +45,19 @@ def check_public_address(endpoints: str, sealed: dict[str, str]) -> None:
     [(region, entry)] = file["regions"].items()
     session = boto3.Session(file["access_key_id"], file["secret_access_key"], region_name=region)
     kms = session.client("kms", endpoint_url=entry["public"]["url"], verify=file["ca_file"])
+    deadline = time.monotonic() + PROXY_S_MAX
+
+    def decrypt(blob: str) -> bytes:
+        while True:
+            try:
+                return kms.decrypt(CiphertextBlob=bytes.fromhex(blob))["Plaintext"]
+            except SSLError as error:
+                if "EOF" not in str(error) or time.monotonic() > deadline:
+                    raise
+                time.sleep(0.1)
+
     for arn, blob in list(sealed.items())[-5:]:
-        assert kms.decrypt(CiphertextBlob=bytes.fromhex(blob))["Plaintext"] == arn.encode()
+        assert decrypt(blob) == arn.encode()
 
 
 if __name__ == "__main__":
