@@ -79,6 +79,8 @@ def test_restore(site: Site) -> None:
     site.on_nodes(
         f"sed -i 's/strict = false/strict = true/; s/days = 14/days = 90/' {CONFIG}; systemctl restart keycluster"
     )
+    # A node that becomes the leader makes its settings the region's at its archiver's next step, within 5 s.
+    wait_for(lambda: "s3://kms/archive (strict)" in desk.run("keycluster status || true"))
     key = desk.run("keycluster key create").strip()
     site.make_keys(20)
     desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
