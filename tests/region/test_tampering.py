@@ -68,6 +68,16 @@ class Victim:
         shutil.copytree(image or self.place, self.disk.data)
         return self.disk
 
+    async def restore_with_spool(self) -> Path:
+        """Restores the intact image, and returns a segment of its audit spool.
+
+        An image taken just after a delivery has none. Then the node serves again, which gives a newer image.
+        """
+        with trio.fail_after(DECIDES_WITHIN_S):
+            while not (segments := [path for path in self.restore().data.glob("audit/*.spool") if path.stat().st_size]):
+                assert await self.start() == SERVES
+        return segments[0]
+
     async def start(self) -> str:
         """Starts the node. Returns its error line, or `SERVES` after checking that all of its responses are correct."""
         run = self.region.run_node(VICTIM)
@@ -118,7 +128,7 @@ async def test_one_byte_flipped_anywhere_on_the_disk(tmp_path: Path) -> None:
                 for _ in range(samples):
                     path = victim.restore().data / name
                     if not path.exists():  # This spool segment was delivered meanwhile. There is a newer one.
-                        path = max(path.parent.glob("*.spool"), key=lambda spool: spool.stat().st_size)
+                        path = await victim.restore_with_spool()
                     flip_byte(path, choice.randrange(path.stat().st_size))
                     await victim.start()
             # While a WAL has newer pages, the database file's pages are not read.
