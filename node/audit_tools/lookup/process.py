@@ -118,13 +118,17 @@ class Worker:
         except NeverMatches as error:
             return Failed(InvalidLookupAttributesException.code, str(error))
         except (MemoryError, ScratchFailed) as error:
-            detail = str(error) or f"it needs more than {self._memory_bytes >> 20} MiB, its share of the node's memory"
-            text = TOO_MANY_FILES_TEXT if isinstance(task.question, Verify) else TOO_LARGE_TEXT
-            return Failed(OperationNotPermittedException.code, text, detail)
+            return self._too_large(task, str(error))
         except (OSError, SourceFailed, ObjectStoreUnfit) as error:
-            if getattr(error, "errno", None) == errno.EACCES or "AccessDenied" in str(error):
-                return Failed(OperationNotPermittedException.code, DENIED_TEXT, str(error))
-            return Failed(KMSInternalException.code, UNREADABLE_TEXT, str(error))
+            # If the C library is the one to reach the memory limit, as when it opens a directory, Python raises an
+            # OSError instead of a MemoryError. The store isn't at fault.
+            is_out_of_memory = getattr(error, "errno", None) == errno.ENOMEM
+            return self._too_large(task) if is_out_of_memory else _store_failure(error)
+
+    def _too_large(self, task: Task, detail: str = "") -> Failed:
+        detail = detail or f"it needs more than {self._memory_bytes >> 20} MiB, its share of the node's memory"
+        text = TOO_MANY_FILES_TEXT if isinstance(task.question, Verify) else TOO_LARGE_TEXT
+        return Failed(OperationNotPermittedException.code, text, detail)
 
     def _open(self, store: bytes | Bucket) -> Source:
         if self._source is not None:
@@ -180,6 +184,12 @@ class Worker:
         source = self._open(task.store)
         _send_part(VERIFICATION, verification_report(source, task.region, asked, ReportProgress().update))
         return Finished()
+
+
+def _store_failure(error: Exception) -> Failed:
+    if getattr(error, "errno", None) == errno.EACCES or "AccessDenied" in str(error):
+        return Failed(OperationNotPermittedException.code, DENIED_TEXT, str(error))
+    return Failed(KMSInternalException.code, UNREADABLE_TEXT, str(error))
 
 
 def _receive() -> Task:

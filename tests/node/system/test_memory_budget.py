@@ -1,8 +1,10 @@
 """A node's processes share its memory, and those that read the trail work within their shares."""
 
+import errno
 import os
 import time
 import zlib
+from contextlib import ExitStack
 
 import msgspec
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from keycluster.cluster.environment import LookupLimits
 from keycluster.cluster.wire.trail import GetUsageResponse, LookupEventsRequest, VerifyTrailResponse
 from keycluster.node.audit import lookup_messages as messages
+from keycluster.node.audit_tools.lookup.process import Worker
 from keycluster.node.audit_tools.reading import scratch
 from keycluster.node.daemon.kms import default_cache_bytes, default_processes
 from keycluster.node.system.helper_process import open_helper
@@ -53,6 +56,23 @@ def test_the_temporary_file_has_a_limit(monkeypatch):
     monkeypatch.setattr(scratch, "FILE_BYTES_MAX", MIB)
     with pytest.raises(scratch.ScratchFailed, match="TMPDIR"), scratch.open_scratch() as database:
         scratch.SortedTable(database, "large", bytes).add(bytes(2 * MIB))
+
+
+@pytest.mark.parametrize(
+    ("number", "message", "detail"),
+    [(errno.ENOMEM, "too large", "more than 24 MiB"), (errno.EIO, "can't read the audit store", "Errno 5")],
+)
+def test_a_listing_that_reaches_the_share_does_not_blame_the_store(tmp_path, monkeypatch, number, message, detail):
+    # Under a real limit, the heap's layout decides which allocation fails first, and it is rarely this one.
+    def fail(path):
+        raise OSError(number, os.strerror(number), path)
+
+    task = messages.Task(REGION, bytes(tmp_path), messages.Search(ACCOUNT, LookupEventsRequest()), 24 * MIB, 100)
+    with monkeypatch.context() as patch, ExitStack() as resources:
+        patch.setattr(os, "scandir", fail)
+        reply = Worker(resources, task.memory_bytes).run(task)
+    assert message in reply.message
+    assert detail in reply.detail
 
 
 @pytest.fixture(scope="module")
