@@ -1,6 +1,6 @@
 """Searches for planted bugs, and prints each one's name, the seeds and seconds needed, and the checker that found it.
 
-The exit status is 1 if a bug isn't found within its seed limit, or is found by a checker that its patch doesn't name.
+The exit status is 1 if a bug isn't found, within its seed limit, by a checker that its patch names.
 It is 2 if the search can't be run.
 """
 

@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +34,7 @@ class HuntResult:
     wall_s: float
     seed: int | None = None
     checker: str = ""
-    """The first checker that found something."""
+    """The checker that found the bug at `seed`."""
     message: str = ""
     also_without: tuple[int, ...] = ()
     """Seeds that also fail without the patch. They don't count."""
@@ -86,13 +86,19 @@ class Controls:
 
 
 def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -> HuntResult:
-    """Runs seeds on a patched copy until one finds the bug. Raises `HuntFails` or `PatchFails`."""
+    """Runs seeds on a patched copy until a checker that the patch names finds the bug, or until the seed limit.
+
+    A seed that only other checkers fail doesn't end the search: a bug has several symptoms, and any change to the
+    simulator can change which of them comes first. Such a seed is the result only if no named checker finds the bug.
+    Raises `HuntFails` or `PatchFails`.
+    """
     original = controls.original
     begun = time.monotonic()
     most = bug.seeds_max if seeds_max is None else seeds_max
     done, also_without = 0, []
+    result = HuntResult(bug, seeds=0, wall_s=0.0)
     with patched_copy(bug, of=original) as folder:
-        while done < most:
+        while done < most and not result.as_expected:
             reports = run_seeds(bug.name, bug.spec(done + 1, original), folder, count=most - done)
             done += len(reports)
             failures = [failure for failure in reports[-1]["failures"] if failure["checker"] not in NO_VERDICTS]
@@ -102,9 +108,9 @@ def hunt(bug: PlantedBug, controls: Controls, *, seeds_max: int | None = None) -
                 also_without.append(done)
                 continue
             failure = next((f for f in failures if f["checker"] in bug.checkers), failures[0])
-            wall_s = time.monotonic() - begun
-            return HuntResult(bug, done, wall_s, done, failure["checker"], failure["message"], tuple(also_without))
-    return HuntResult(bug, done, time.monotonic() - begun, also_without=tuple(also_without))
+            if result.seed is None or failure["checker"] in bug.checkers:
+                result = replace(result, seed=done, checker=failure["checker"], message=failure["message"])
+    return replace(result, seeds=done, wall_s=time.monotonic() - begun, also_without=tuple(also_without))
 
 
 def run_seeds(name: str, first: RunSpec, folder: Path, *, count: int) -> list[dict[str, Any]]:

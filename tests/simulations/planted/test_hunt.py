@@ -27,6 +27,8 @@ def run(spec, *, trace=None):
         report.failures.append(Failure("simulator", "its own fault"))
     if spec.seed >= 4 and SECOND != 1_000_000_000:
         report.failures += [Failure("other", "seen first"), Failure("time", f"a second has {SECOND} ns")]
+        if spec.seed == 5:
+            report.failures.append(Failure("rare", "in few runs"))
     return report
 """
 
@@ -78,10 +80,17 @@ def test_hunt_names_the_expected_checker_where_several_find(bug: PlantedBug, sta
 
 
 @pytest.mark.nightly
+def test_hunt_goes_on_after_a_seed_that_only_other_checkers_find(bug: PlantedBug, stand_in: Controls) -> None:
+    """Any change to the simulator can make an earlier seed show another symptom of the same bug."""
+    found = hunt(replace(bug, checkers=("rare",)), stand_in)
+    assert (found.seed, found.seeds, found.checker, found.as_expected) == (5, 5, "rare", True)
+
+
+@pytest.mark.nightly
 def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedBug, stand_in: Controls) -> None:
     """A find by an unexpected checker isn't a success, and both counts show that."""
     found = hunt(replace(bug, checkers=("currency", "digests")), stand_in)
-    assert (found.seed, found.checker, found.as_expected) == (4, "other", False)
+    assert (found.seed, found.seeds, found.checker, found.as_expected) == (4, 6, "other", False)
     assert found.to_json()["as_expected"] is False
     assert as_text(found).endswith("other, not currency or digests")
 
