@@ -144,4 +144,6 @@ def as_text(found: HuntResult) -> str:
     bug = found.bug
     seeds = str(found.seeds) if found.seed is not None else f"not in {found.seeds}"
     line = f"{bug.name:36} {bug.simulator.value:7} {seeds:>12} seeds {found.wall_s:>6.0f} s  {found.checker or '-'}"
-    return line if found.seed is None or found.as_expected else f"{line}, not {' or '.join(bug.checkers)}"
+    if found.seed is None or found.as_expected:
+        return line
+    return f"{line} at seed {found.seed}, not {' or '.join(bug.checkers)}"

@@ -92,7 +92,7 @@ def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedB
     found = hunt(replace(bug, checkers=("currency", "digests")), stand_in)
     assert (found.seed, found.seeds, found.checker, found.as_expected) == (4, 6, "other", False)
     assert found.to_json()["as_expected"] is False
-    assert as_text(found).endswith("other, not currency or digests")
+    assert as_text(found).endswith("other at seed 4, not currency or digests")
 
 
 @pytest.mark.nightly
