@@ -38,7 +38,7 @@ from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.voids import load_voids
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
-from keycluster.node.backup.producer import part_checksums
+from keycluster.node.backup.producer import measure_copy
 from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.disk_space import DiskSpaceMonitor
@@ -298,9 +298,9 @@ class Member:
                 meta = state.write_snapshot(path)
             except DiskFull:  # Something else has used up the space in the meantime.
                 raise NoSpaceForCopy from None
-            checksums = part_checksums(disk, path)
+            measured = measure_copy(disk, path, meta)
             state.check_snapshot(path, meta)
-            return StateCopy(meta, checksums)
+            return measured
 
         return await disk.run(copy)
 

@@ -110,7 +110,7 @@ class Archiver:
         self._segments = SegmentWriter(
             self.destination, source, consensus=consensus, keyring=keyring, entropy=entropy, on_fault=self._check_soon
         )
-        producer = BackupProducer(
+        self._producer = BackupProducer(
             region=keyring.region,
             path=copy,
             consensus=consensus,
@@ -119,7 +119,7 @@ class Archiver:
             disk=environment.disk,
         )
         self._snapshots = SnapshotWriter(
-            self.destination, self._segments, producer=producer, consensus=consensus, entropy=entropy
+            self.destination, self._segments, producer=self._producer, consensus=consensus, entropy=entropy
         )
         consensus.subscribe(self._watcher)
         consensus.subscribe(self._segments)
@@ -223,6 +223,10 @@ class Archiver:
 
         Returns the seconds until the next call.
         """
+        # No snapshot is under way between steps, so a copy of the state exists only if its erasure has failed. It would
+        # keep deleted keys until this node's next snapshot, which may never come.
+        if self._producer.may_have_copy:
+            await self._producer.discard()
         view = self._consensus.view
         if region_version(view) < features.ARCHIVE.since:
             return LOOK_EVERY_S

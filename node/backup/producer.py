@@ -3,15 +3,14 @@
 The node copies its latest state to a file next to its stores, verifies every row of the copy, and encrypts each part on
 request. The copy retains data that the region may delete later, so it is erased within about a minute of the last read.
 
-A disk error while the copy is made raises a `StoreError`, as it does for any snapshot. After that the copy is
+A failure while the copy is made and verified raises a `StoreError`, as it does for any snapshot. After that the copy is
 expendable: if it is deleted, altered or unreadable, only its backup fails, and the node goes on serving.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 import trio
@@ -20,6 +19,7 @@ from keycluster.cluster import features
 from keycluster.cluster.crypto.hierarchy import Generations, GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
+from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.backups import SetRecoveryKey, load_recovery_key
 from keycluster.cluster.schema.region.clock import load_clock
@@ -46,8 +46,6 @@ LOOK_EVERY_S: Final = 10.0
 ID_BYTES: Final = 16
 
 log = structlog.get_logger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -116,7 +114,6 @@ class BackupProducer:
                 raise LimitExceededException(
                     "This node's disk has too little free space for a copy of the state: try another node"
                 ) from None
-            size = await self._read_copy(lambda: self._disk.size(self._path))
             head, cipher = begin_backup(
                 key,
                 region=self._region,
@@ -126,7 +123,7 @@ class BackupProducer:
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=copy.snapshot,
-                snapshot_bytes=size,
+                snapshot_bytes=copy.size,
                 generations=generations,
                 entropy=self._entropy,
             )
@@ -154,7 +151,7 @@ class BackupProducer:
                 raise NotFoundException("This node no longer has the backup: start a new one")
             backup.read_at = trio.current_time()
             backup.is_read = backup.is_read or number == backup.parts - 1
-            plain, checksum = await self._read_copy(lambda: _read_part(self._disk, self._path, number))
+            plain, checksum = await self._read_copy(number)
             if checksum != backup.checksums[number]:  # Once encrypted, the damage would pass as authentic.
                 await self._erase()
                 log.error("the disk has altered a backup's verified copy of the state", path=str(self._path))
@@ -170,8 +167,12 @@ class BackupProducer:
                 if self._may_have_copy and (self._backup is None or not self._is_fetched(self._backup)):
                     await self._erase()
 
+    @property
+    def may_have_copy(self) -> bool:
+        return self._may_have_copy
+
     async def discard(self) -> None:
-        """Erases the copy of the state now. If that fails, `run` or the next `begin` tries again."""
+        """Erases the copy of the state now. If that fails, `may_have_copy` stays true."""
         async with self._turn:
             await self._erase()
 
@@ -179,10 +180,10 @@ class BackupProducer:
         """Whether a client is still downloading the backup."""
         return not backup.is_read and trio.current_time() - backup.read_at <= KEPT_S
 
-    async def _read_copy(self, read: Callable[[], T]) -> T:
-        """Runs a blocking read of the copy. If that fails, ends the backup and raises KmsError."""
+    async def _read_copy(self, number: int) -> tuple[bytes, bytes]:
+        """Returns one part of the copy, and its checksum. If the read fails, ends the backup and raises KmsError."""
         try:
-            return await self._disk.run(read)
+            return await self._disk.run(lambda: _read_part(self._disk, self._path, number))
         except OSError as error:
             log.warning("can't read a backup's copy of the state", path=str(self._path), reason=str(error))
         await self._erase()
@@ -199,10 +200,12 @@ class BackupProducer:
             self._may_have_copy = False
 
 
-def part_checksums(disk: Disk, path: Path) -> tuple[bytes, ...]:
-    """Returns the checksum of each part of a copy of the state. Blocking. Raises `StoreError`."""
+def measure_copy(disk: Disk, path: Path, snapshot: SnapshotMeta) -> StateCopy:
+    """Takes the size and the checksums of a copy of the state. Blocking. Raises `StoreError`."""
     with store_errors(path):
-        return tuple(_read_part(disk, path, number)[1] for number in range(-(-disk.size(path) // PART_BYTES)))
+        size = disk.size(path)
+        checksums = tuple(_read_part(disk, path, number)[1] for number in range(-(-size // PART_BYTES)))
+    return StateCopy(snapshot, size, checksums)
 
 
 def _read_part(disk: Disk, path: Path, number: int) -> tuple[bytes, bytes]:

@@ -138,11 +138,16 @@ class ServerConsensus(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StateCopy:
-    """Describes a verified snapshot file."""
+    """Describes a verified snapshot file.
+
+    The size and the checksums are taken before the verification, so that they describe what was verified. If the size
+    were taken later, a file that had lost whole parts in between would still match its checksums.
+    """
 
     snapshot: SnapshotMeta
+    size: int
     checksums: tuple[bytes, ...]
-    """The SHA-256 of each part of the file (`node/backup/format.py`), taken before the verification."""
+    """The SHA-256 of each part of the file (`node/backup/format.py`)."""
 
 
 class Consensus(ServerConsensus, Protocol):

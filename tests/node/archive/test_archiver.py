@@ -1,5 +1,6 @@
 """Whole nodes keep their archive without a gap (docs/internals/decisions/archive.md). Simulated machines."""
 
+import errno
 from dataclasses import replace
 from functools import partial
 
@@ -23,6 +24,8 @@ from keycluster.node.archive.rehearsal import rehearse
 from keycluster.node.backup import format as backup_format
 from keycluster.node.backup import producer
 from keycluster.node.membership.release import THIS_RELEASE, Release
+from keycluster.node.storage.data_directory import ARCHIVE_NAME
+from keycluster.simulations.disk import MountedDisk
 from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
 from keycluster.simulations.region.majority_lost import go_on
 from tests.support.node.archive_scene import ALONE, SHORT_LOG, assert_no_gap, expect_error, play, shorten_logs, soon
@@ -160,6 +163,29 @@ def test_a_backlog_is_archived_without_pauses(monkeypatch):
             await scene.create_key()
         scene.store.outage = None
         await scene.caught_up(7)
+
+    play(body, shape=ALONE)
+
+
+def test_a_copy_of_the_state_that_cant_be_erased_is_erased_later(monkeypatch):
+    """It keeps keys that the region deletes later, and the next snapshot may be a day away."""
+    remove, is_refusing = MountedDisk.remove, True
+
+    def remove_unless_copy(disk, path):
+        if is_refusing and path.name == ARCHIVE_NAME and disk.size(path):
+            raise OSError(errno.EMFILE, "Too many open files")
+        remove(disk, path)
+
+    monkeypatch.setattr(MountedDisk, "remove", remove_unless_copy)
+
+    async def body(scene):
+        nonlocal is_refusing
+        [node] = scene.region.up()
+        await trio.sleep(10)
+        assert ARCHIVE_NAME in [path.name for path in node.disk.files()]
+        is_refusing = False
+        await trio.sleep(10)
+        assert ARCHIVE_NAME not in [path.name for path in node.disk.files()]
 
     play(body, shape=ALONE)
 

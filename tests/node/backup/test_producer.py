@@ -1,6 +1,7 @@
 """A node's copies of the state for backups: who may get one, and their cleanup."""
 
 import errno
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -21,7 +22,8 @@ from keycluster.cluster.wire.errors import (
     LimitExceededException,
     NotFoundException,
 )
-from keycluster.node.backup.producer import BackupProducer, part_checksums
+from keycluster.node.backup.format import PART_BYTES
+from keycluster.node.backup.producer import BackupProducer, measure_copy
 from keycluster.node.consensus.interface import NoSpaceForCopy, StateCopy
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.identity.recovery_wraps import seal_recovery_key
@@ -43,7 +45,7 @@ class CopyingConsensus(StillConsensus):
             raise NoSpaceForCopy
         RealDisk().write_at(path, 0, bytes(1_000_000))
         snapshot = SnapshotMeta(self.view.applied_index, Term(1), Membership((NodeId("node-a"),)), None)
-        return StateCopy(snapshot, part_checksums(RealDisk(), path))
+        return measure_copy(RealDisk(), path, snapshot)
 
 
 class InlineDisk(RealDisk):
@@ -182,18 +184,30 @@ def fail(*_):
     raise OSError(errno.EMFILE, "Too many open files")
 
 
-@pytest.mark.parametrize("operation", ["read_at", "size"])
-async def test_an_unreadable_copy_costs_only_its_backup(maker: BackupProducer, monkeypatch, operation) -> None:
+async def back_up(maker: BackupProducer) -> None:
+    backup = await maker.begin()
+    for number in range(backup.parts):
+        await maker.read(backup.id, number)
+
+
+@pytest.mark.parametrize(
+    ("harm", "error"),
+    [(os.unlink, "can't read its copy"), (lambda path: os.truncate(path, PART_BYTES), "has damaged the backup")],
+    ids=["deleted", "truncated"],
+)
+async def test_a_copy_harmed_after_its_verification_costs_only_its_backup(
+    maker: BackupProducer, consensus: CopyingConsensus, tmp_path: Path, monkeypatch, harm, error
+) -> None:
     """A bare OSError would restart the archiver as if it had a bug, and a `StoreError` would stop the node."""
 
-    async def back_up():
-        await maker.read((await maker.begin()).id, 0)
+    async def settled(index):
+        harm(tmp_path / "copy")
 
     with monkeypatch.context() as patch:
-        patch.setattr(InlineDisk, operation, fail)
-        with pytest.raises(KMSInternalException, match="can't read its copy"):
-            await back_up()
-    await back_up()
+        patch.setattr(consensus, "settled", settled)
+        with pytest.raises(KMSInternalException, match=error):
+            await back_up(maker)
+    await back_up(maker)
 
 
 async def test_a_copy_that_cant_be_erased_is_erased_later(
