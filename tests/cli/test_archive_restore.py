@@ -45,6 +45,9 @@ def write_archive(folder: Path, *, wrong_digests=()) -> Written:
             async with operator_of(old) as client:
                 await client.set_recovery_key(**await trio.to_thread.run_sync(new_recovery_key, folder / "shares"))
                 view, keys = old.node("n0").member.consensus.view, []
+                # A snapshot bears the time at which its copy ended, which is never earlier than its content. The time
+                # of a key that was created during the first copy could thus be too early for a restore.
+                await old.until(lambda: (archive := load_archive(view)) is not None and archive.chain is not None)
                 segments = old.node("n0").archiver._segments
                 right, wrong = segments._source, replace(segments._source, digest_at=lambda _index: bytes(32))
                 for number in range(4):
