@@ -223,8 +223,8 @@ class Archiver:
 
         Returns the seconds until the next call.
         """
-        # No snapshot is under way between steps, so a copy of the state exists only if its erasure has failed. It would
-        # keep deleted keys until this node's next snapshot, which may never come.
+        # No snapshot is in progress between steps, so a copy of the state exists only if its erasure has failed. It
+        # would keep deleted keys until this node's next snapshot, which may never come.
         if self._producer.may_have_copy:
             await self._producer.discard()
         view = self._consensus.view
