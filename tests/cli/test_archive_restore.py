@@ -1,6 +1,7 @@
 """`region restore` and `backup verify` on an archive that a real node wrote, whole and with each kind of damage."""
 
 import json
+import re
 import shutil
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -181,6 +182,13 @@ def test_until_needs_no_flag_if_no_key_is_lost(operator):
 )  # fmt: skip
 def test_a_point_outside_the_archive_is_refused(operator, point, reason):
     assert reason in operator.restore("--until", point, status=1)
+
+
+def test_the_index_that_a_refusal_names_is_the_earliest_point_that_can_be_restored(operator):
+    index = int(re.search(r"it has index (\d+)", operator.restore("--until", "2020-01-01", status=1))[1])
+    assert "oldest snapshot is later" in operator.restore("--until", index - 1, "--lose-later-keys", status=1)
+    operator.restore("--until", index, "--lose-later-keys")
+    assert operator.restored_states() == 4 * [None]
 
 
 def alter(path, operator, foreign):
