@@ -97,6 +97,13 @@ class WrapError(Exception):
     """Unwrapping failed because of a wrong key, wrong `info` or altered bytes. The error doesn't say which."""
 
 
+class Inodes(NamedTuple):
+    """Each file and directory takes one inode. Both numbers are 0 if the file system sets no limit."""
+
+    free: int
+    total: int
+
+
 class Disk(Protocol):
     """The node's files. The methods block: call them inside `run`, or directly where they are known to be quick."""
 
@@ -168,6 +175,14 @@ class Disk(Protocol):
 
     def capacity(self, folder: Path) -> int:
         """Returns the size of the file system that contains this directory, in bytes."""
+        ...
+
+    def inodes(self, folder: Path) -> Inodes:
+        """Returns the inodes of the file system that contains this directory."""
+        ...
+
+    def device(self, folder: Path) -> int:
+        """Returns a number that is the same for the directories of one file system."""
         ...
 
     def rename(self, old: Path, new: Path) -> None:

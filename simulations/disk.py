@@ -30,7 +30,7 @@ from typing import NoReturn, TypeVar
 
 import trio
 
-from keycluster.cluster.environment import FolderInUse
+from keycluster.cluster.environment import FolderInUse, Inodes
 from keycluster.simulations.memory_file import MemoryFile, Truncate, Write, cut, put, sectors
 from keycluster.simulations.sqlite_vfs import CrashVfs, seed_sqlite
 
@@ -193,6 +193,12 @@ class CrashDisk:
 
     def capacity(self, folder: Path) -> int:
         return ROOMY_BYTES if self.bytes_max is None else self.bytes_max
+
+    def inodes(self, folder: Path) -> Inodes:
+        return Inodes(0, 0)
+
+    def device(self, folder: Path) -> int:
+        return 0
 
     def rename(self, old: Path, new: Path) -> None:
         self.sync(old)
@@ -524,6 +530,12 @@ class MountedDisk:
 
     def capacity(self, folder: Path) -> int:
         return self._live.capacity(folder)
+
+    def inodes(self, folder: Path) -> Inodes:
+        return self._live.inodes(folder)
+
+    def device(self, folder: Path) -> int:
+        return self._live.device(folder)
 
     def rename(self, old: Path, new: Path) -> None:
         self._live.rename(old, new)

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from keycluster.node.audit.digests.signing_key import DigestKey
 
 REMOVED: Final = "removed"
+FOR_AGE: Final = "keep_days"
+FOR_SPACE: Final = "keep_bytes"
 MINUTE_FORMAT: Final = "%Y%m%dT%H%M"
 _LABEL: Final = "keycluster/removal/1"
 """Domain separation from digest signatures, whose first line is a time."""
@@ -27,7 +29,7 @@ class Removal(Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: str
     """Time of the removal, by the clock of the node that removed the files."""
     reason: str
-    """The setting that required the removal: `keep_days` or `keep_bytes`."""
+    """`FOR_AGE`, or `FOR_SPACE` if the trail exceeded `keep_bytes` or its disk ran short."""
     files: int
     bytes: int
     first: str

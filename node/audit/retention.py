@@ -1,7 +1,8 @@
 """Deletes the oldest files of an audit trail in a directory, so that it never fills the disk.
 
-Files older than `keep_days` are deleted for all accounts. If the rest exceed `keep_bytes`, the largest accounts are
-trimmed to a common size. So an account that uses no more than an equal share never loses a file to another's volume.
+Files older than `keep_days` are deleted for all accounts. Younger ones go only if they exceed `keep_bytes` or, without
+that setting, if the file system runs short of blocks or inodes. Then the largest accounts are trimmed to a common size.
+So an account that uses no more than an equal share never loses a file to another's volume.
 
 A signed note is written before each removal (`removals.py`). Without the region's digest key, nothing is removed.
 
@@ -9,66 +10,56 @@ Age is measured from the newest file, this machine's clock or the region's prove
 clocks delete nothing. Files dated 1970 contain records whose time was unknown. They never expire, and are the last to
 be deleted to free space.
 
-Summaries count towards `keep_bytes`, and go just before the first file that they cover. They need no note.
-
-Only files whose path and name match the trail's layout exactly are deleted.
+Summaries count towards the trail's size, and go just before the first file that they cover. They need no note.
 """
 
-import re
+import sys
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import structlog
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.digests.content import TIME_FORMAT
 from keycluster.node.audit.digests.signing_key import DigestKey
-from keycluster.node.audit.removals import REMOVED, Removal, read_removals, sign_removal
-from keycluster.node.audit.summaries.layout import OF_DAYS, OF_FILES, SUMMARIES
-from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
-
-__all__ = ["Removal", "Retention", "SigningKey", "fair_size", "read_removals"]
+from keycluster.node.audit.removals import (
+    FOR_AGE,
+    FOR_SPACE,
+    MINUTE_FORMAT,
+    REMOVED,
+    Removal,
+    sign_removal,
+)
+from keycluster.node.audit.trail_directory import Space, StoredFile, TrailDirectory
 
 EVERY_S: Final = 300.0
-SHARE_OF_DISK: Final = 10
-"""If `keep_bytes` isn't set, the trail may use 1/`SHARE_OF_DISK` of its file system."""
+RESERVE_SHARE: Final = 5
+RESERVE_MAX: Final = Space(3 << 30, 200_000)
+"""A file system is short if less than 1/`RESERVE_SHARE` of it is free, and less than `RESERVE_MAX`. That is more than a
+directory archive leaves free, and than the level at which `doctor` warns, so the trail causes neither failure."""
+GUARANTEED_SHARE: Final = 10
+"""A shortage never cuts the trail below 1/`GUARANTEED_SHARE` of its file system. Otherwise any program that fills the
+disk would erase all records."""
 SPARE: Final = 20
-"""Trimming frees an extra 1/`SPARE` of `keep_bytes`, so that files aren't deleted one at a time."""
-CHANGING_DAYS: Final = 2
-"""Number of recent days that may still get files: the last day and, around midnight, the one before."""
+"""Trimming frees an extra 1/`SPARE` of the limit, so that files aren't deleted one at a time."""
+WARNED_FOR: Final = timedelta(days=30)
+"""Longer than it takes a trail of 400 days to refill its spare room, so a lasting shortage gives a lasting warning."""
 LINES_MAX: Final = 1_000
 """Number of removal notes that are kept as history."""
 NO_KEY_S: Final = 10.0
 
-TRAIL: Final = "AWSLogs"
-KINDS: Final = ("CloudTrail", "CloudTrail-Digest")
-TIMELESS: Final = 1970
-_ACCOUNT: Final = re.compile(r"[0-9]{12}", re.ASCII)
-_YEAR: Final = re.compile(r"[0-9]{4}", re.ASCII)
-_MONTH_OR_DAY: Final = re.compile(r"[0-9]{2}", re.ASCII)
-_FILE: Final = re.compile(
-    r"[0-9]{12}_CloudTrail(?:-Digest)?_[A-Za-z0-9_.-]*?([0-9]{8}T[0-9]{4})(?:[0-9]{2})?Z(?:_[A-Z2-7]{16})?\.json\.gz"
-    rf"(?:{re.escape(METADATA_SUFFIX)}(?:\.new)?|\.[0-9a-f]{{16}}\.new)?",
-    re.ASCII,
-)
-"""Matches a log file or digest, its metadata, or a temporary file left by a crash. The group is the minute."""
-_SUMMARY: Final = re.compile(
-    r"(?:([0-9]{8}T[0-9]{4})Z_[A-Z2-7]{16}|[0-9]{6}_[0-9a-f]{16}_[0-9](?:_[a-z]+_[0-9a-f]{16})?)\.jsonl\.gz"
-    r"(?:\.[0-9a-f]{16}\.new)?",
-    re.ASCII,
-)
-"""Like `_FILE`, for summaries. A day summary has no minute."""
+_DAY: Final = timedelta(days=1)
+_DATED: Final = date(1971, 1, 1)
+"""Files from before this day have no age."""
 
 log = structlog.get_logger(__name__)
 
@@ -79,15 +70,6 @@ SigningKey = Callable[[], Awaitable[DigestKey | None]]
 
 class _NoKey(Exception):
     """A removal can't be signed at the moment."""
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class _File:
-    minute: str
-    is_evidence: bool
-    """False for a summary."""
-    path: Path
-    size: int
 
 
 class Retention:
@@ -102,11 +84,12 @@ class Retention:
         clock: Clock,
         keep_days: int,
         keep_bytes: int | None = None,
+        data: Path | None = None,
         region: str = "",
         signing_key: SigningKey | None = None,
         proven_time: Callable[[], int] | None = None,
     ) -> None:
-        """`owner` names the file of removal notes, which no other node may write.
+        """`owner` names the file of removal notes, which no other node may write. `data` is the node's data directory.
 
         With `region`, other regions' files are neither counted nor removed, because this node can't sign for them.
         Without `signing_key` the notes are unsigned, and `audit verify` doesn't accept them.
@@ -114,14 +97,22 @@ class Retention:
         self._region = region
         self._signing_key = signing_key
         self._root = root
+        self._trail = TrailDirectory(root, disk, region)
         self._notes = root / REMOVED / f"{owner}.jsonl"
+        self._data = data
         self._disk = disk
         self._clock = clock
         self._proven_time = proven_time or clock.wall
         self._keep_days = keep_days
         self._keep_bytes = keep_bytes
-        self._sizes: dict[Path, int] = {}
-        """Cached size of each day directory, in bytes."""
+        self._expired_on: date | None = None
+        """The day on which files were last deleted for their age."""
+        self._settled = Space()
+        self._settled_until = _DATED
+        """`_settled` is the size of the days before this one, which get no more files. Removals may have reduced it."""
+        self._last_cut: tuple[datetime, datetime] | None = None
+        """The time of this node's last removal for lack of space, and that of the newest file in any such removal."""
+        self._has_read_notes = False
         self._fails = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -145,119 +136,156 @@ class Retention:
             log.warning("old audit files can't be removed", folder=str(self._root), reason=reason)
         self._fails = True
 
+    def warning(self) -> str | None:
+        """Returns a warning if a shortage has lately cost records that `keep_days` would have kept."""
+        if self._keep_bytes is not None or self._last_cut is None:
+            return None
+        (cut_at, newest), now = self._last_cut, _moment(self._clock.wall())
+        if now - cut_at > WARNED_FOR or (now - newest).days > self._keep_days:
+            return None
+        return (
+            f"the disk of {self._root} was short of space on {cut_at:%Y-%m-%d}, so audit records were deleted up to "
+            f"{newest:%Y-%m-%d %H:%M} UTC, although keep_days is {self._keep_days}"
+        )
+
     async def sweep(self) -> None:
         """Deletes expired files, and then the oldest files that exceed the size limit."""
-        days = await self._disk.run(self._days)
-        if not days:  # The directory may not exist yet.
+        accounts = await self._disk.run(self._trail.accounts)
+        if not accounts:  # The directory may not exist yet.
             return
-        dated = [day for day in days if day.year != TIMELESS]
-        now = min(self._clock.wall(), self._proven_time())
-        today = min([datetime.fromtimestamp(now // SECOND, UTC).date(), *dated[-1:]])
-        for day in dated:
-            if (today - day).days > self._keep_days:
-                await self._remove(await self._files_of(days.pop(day)), "keep_days")
-        keep_bytes = await self._disk.run(self._bytes_max)
-        if await self._measure(days) <= keep_bytes:
+        if not self._has_read_notes:
+            self._remember_cuts(await self._disk.run(self._noted))
+            self._has_read_notes = True
+        newest = await self._newest_day(accounts, _moment(self._clock.wall()).date())
+        today = min(newest, _moment(self._proven_time()).date())
+        if today != self._expired_on:
+            await self._expire(accounts, today)
+            self._expired_on = today
+        if await self._may_be_too_large(accounts, newest):
+            await self._trim(accounts)
+
+    async def _newest_day(self, accounts: Sequence[str], limit: date) -> date:
+        """Returns the trail's newest day, or `limit` if that is earlier."""
+        newest = _DATED
+        for account in accounts:
+            if newest < limit:
+                newest = max(newest, await self._disk.run(partial(self._trail.newest_day, account)))
+        return min(newest, limit)
+
+    async def _expire(self, accounts: Sequence[str], today: date) -> None:
+        """Lists each day twice, for the note and for the deletion: all accounts' files may not fit into memory."""
+        days, last = set[date](), today - _DAY * (self._keep_days + 1)
+        for account in accounts:
+            days |= await self._disk.run(partial(self._trail.days, account, _DATED, last))
+        for day in sorted(days):
+            removal = self._removal(FOR_AGE)
+            for account in accounts:
+                removal = _with_files(removal, await self._files(account, day))
+            await self._announce(removal)
+            for account in accounts:
+                # A file that has arrived meanwhile may be newer than the note covers.
+                files = await self._files(account, day)
+                await self._delete(account, day, (f for f in files if f.minute <= removal.last or not f.is_evidence))
+
+    async def _may_be_too_large(self, accounts: Sequence[str], newest: date) -> bool:
+        """Decides without listing old days again. If their files have been removed, it errs towards True."""
+        if self._keep_bytes is None and not Space().exceeds(await self._disk.run(self._room)):
+            return False
+        # Around midnight, the day before the newest still gets files.
+        settled, first, until = self._settled, self._settled_until, max(_DATED, newest - _DAY)
+        if until < first:  # A clock was set back, so days that were settled get files again.
+            settled, first = Space(), _DATED
+        changing = Space()
+        for account in accounts:
+            settled += await self._size(account, first, until - _DAY)
+            changing += await self._size(account, until, date.max) + await self._size(account, date.min, _DATED - _DAY)
+        self._settled, self._settled_until = settled, until
+        size = settled + changing
+        return size.exceeds(await self._disk.run(partial(self._limit, size)))
+
+    async def _trim(self, accounts: Sequence[str]) -> None:
+        """Measures everything again, because other nodes may have removed files, and cuts the largest accounts down."""
+        sizes, settled, until = dict[str, Space](), Space(), self._settled_until
+        for account in accounts:
+            old = await self._size(account, _DATED, until - _DAY)
+            timeless = await self._size(account, date.min, _DATED - _DAY)
+            sizes[account] = old + timeless + await self._size(account, until, date.max)
+            settled += old
+        self._settled, size = settled, sum(sizes.values(), Space())
+        # The free space is read last. Otherwise another node's removal would shrink `size` without adding room.
+        limit = await self._disk.run(partial(self._limit, size))
+        fair = Space(
+            _cap([one.bytes for one in sizes.values()], limit.bytes),
+            _cap([one.inodes for one in sizes.values()], limit.inodes),
+        )
+        for account, own in sizes.items():
+            if own.exceeds(fair):
+                await self._cut_down(account, own, fair)
+
+    async def _cut_down(self, account: str, size: Space, limit: Space) -> None:
+        """Deletes the account's oldest files until the rest is within the limit."""
+        days = await self._disk.run(partial(self._trail.days, account))
+        for day in sorted(days, key=lambda day: (day < _DATED, day)):
+            if not size.exceeds(limit):
+                break
+            files = []
+            for file in await self._files(account, day):
+                if size.exceeds(limit):
+                    files.append(file)
+                    size -= file.space
+            await self._announce(_with_files(self._removal(FOR_SPACE, account), files))
+            await self._delete(account, day, files)
+
+    def _room(self) -> Space:
+        """Returns the file system's free space beyond the reserve. A negative part is a shortage."""
+        disk, inodes = self._disk, self._disk.inodes(self._root)
+        reserve = RESERVE_MAX.bytes  # A node's own limits on free space don't shrink with its disk.
+        if self._data is None or disk.device(self._data) != disk.device(self._root):
+            reserve = min(reserve, disk.capacity(self._root) // RESERVE_SHARE)
+        free = Space(disk.free(self._root), inodes.free)
+        return free - Space(reserve, min(RESERVE_MAX.inodes, inodes.total // RESERVE_SHARE))
+
+    def _limit(self, size: Space) -> Space:
+        """Returns the space that the trail may take, if it takes `size` now."""
+        if self._keep_bytes is not None:
+            return Space(self._keep_bytes, sys.maxsize)
+        available = size + self._room()
+        return Space(
+            max(available.bytes, self._disk.capacity(self._root) // GUARANTEED_SHARE),
+            max(available.inodes, self._disk.inodes(self._root).total // GUARANTEED_SHARE),
+        )
+
+    async def _size(self, account: str, first: date, last: date) -> Space:
+        size = Space()
+        for day in await self._disk.run(partial(self._trail.days, account, first, last)) if first <= last else ():
+            size += await self._disk.run(partial(self._trail.space, account, day))
+        return size
+
+    async def _files(self, account: str, day: date) -> list[StoredFile]:
+        return await self._disk.run(partial(self._trail.files, account, day))
+
+    def _removal(self, reason: str, account: str = "") -> Removal:
+        now = time.strftime(TIME_FORMAT, time.gmtime(self._clock.wall() // SECOND))
+        return Removal(
+            time=now, reason=reason, files=0, bytes=0, first="", last="", region=self._region, account=account
+        )
+
+    async def _announce(self, removal: Removal) -> None:
+        """Writes the removal note. It precedes the deletion, so that a crash never leaves an unexplained gap."""
+        if not removal.files:
             return
-        self._sizes.clear()  # Other nodes may have removed files, too.
-        if await self._measure(days) <= keep_bytes:
-            return
-        sizes = Counter[str]()
-        for folder, size in self._sizes.items():
-            sizes[_account_of(folder)] += size
-        fair = fair_size(sizes.values(), keep_bytes - keep_bytes // SPARE)
-        for account, size in sorted(sizes.items()):
-            if size > fair:
-                await self._cut_down(account, days, size - fair)
+        key = None if self._signing_key is None else await self._signing_key()
+        if key is None and self._signing_key is not None:
+            raise _NoKey
+        await self._disk.run(partial(self._note, removal, key))
+        self._remember_cuts([removal])
+        log.info("removing old audit files", folder=str(self._root), **msgspec.to_builtins(removal))
 
-    async def _cut_down(self, account: str, days: Mapping[date, Sequence[Path]], excess: int) -> None:
-        """Deletes the account's oldest files until `excess` bytes are freed."""
-        for folders in days.values():
-            if excess > 0:
-                own = [folder for folder in folders if _account_of(folder) == account]
-                files = _first(await self._files_of(own), excess)
-                await self._remove(files, "keep_bytes", account)
-                excess -= sum(file.size for file in files)
-
-    def _bytes_max(self) -> int:
-        return self._keep_bytes or self._disk.capacity(self._root) // SHARE_OF_DISK
-
-    def _days(self) -> dict[date, list[Path]]:
-        """Returns each day's directories, oldest first, with those dated 1970 last."""
-        days: dict[date, list[Path]] = {}
-        for trail, kinds in ((self._root / TRAIL, KINDS), (self._root / SUMMARIES, (OF_FILES, OF_DAYS))):
-            for account, kind in product(filter(_ACCOUNT.fullmatch, self._names(trail)), kinds):
-                for region in [self._region] if self._region else self._names(trail / account / kind):
-                    for day, folder in self._days_in(trail / account / kind / region):
-                        days.setdefault(day, []).append(folder)
-        return dict(sorted(days.items(), key=lambda item: (item[0].year == TIMELESS, item[0])))
-
-    def _days_in(self, folder: Path) -> Iterator[tuple[date, Path]]:
-        for year in filter(_YEAR.fullmatch, self._names(folder)):
-            for month in filter(_MONTH_OR_DAY.fullmatch, self._names(folder / year)):
-                for day in filter(_MONTH_OR_DAY.fullmatch, self._names(folder / year / month)):
-                    with suppress(ValueError):  # Not a valid date, so not part of the trail.
-                        yield date(int(year), int(month), int(day)), folder / year / month / day
-
-    def _names(self, folder: Path) -> list[str]:
-        """Lists a directory. Returns nothing for a regular file, which isn't part of the trail."""
-        try:
-            return self._disk.list(folder)
-        except NotADirectoryError:
-            return []
-
-    async def _measure(self, days: Mapping[date, Sequence[Path]]) -> int:
-        """Returns the total size of all files.
-
-        Scans only uncached directories and those of the last days, one at a time, because a trail may have a million
-        files.
-        """
-        present = {folder for folders in days.values() for folder in folders}
-        self._sizes = {folder: size for folder, size in self._sizes.items() if folder in present}
-        for day in [day for day in days if day.year != TIMELESS][-CHANGING_DAYS:]:
-            for folder in days[day]:
-                self._sizes.pop(folder, None)
-        for folder in sorted(present - self._sizes.keys()):
-            await self._disk.run(partial(self._files_in, folder))
-        return sum(self._sizes.values())
-
-    async def _files_of(self, folders: Sequence[Path]) -> list[_File]:
-        """Returns the trail's files in these directories, oldest first."""
-        return sorted([file for folder in folders for file in await self._disk.run(partial(self._files_in, folder))])
-
-    def _files_in(self, folder: Path) -> list[_File]:
-        is_evidence = folder.parents[3].name in KINDS
-        files = [
-            _File(found[1] or "", is_evidence, folder / name, self._disk.size(folder / name))
-            for name in self._names(folder)
-            if (found := (_FILE if is_evidence else _SUMMARY).fullmatch(name))
-        ]
-        self._sizes[folder] = sum(file.size for file in files)
-        return files
-
-    async def _remove(self, files: Sequence[_File], reason: str, account: str = "") -> None:
-        """Deletes the files. Writes the removal note first, so that a crash never leaves an unexplained gap."""
-        if noted := [file for file in files if file.is_evidence]:
-            removal = Removal(
-                time=time.strftime(TIME_FORMAT, time.gmtime(self._clock.wall() // SECOND)),
-                reason=reason,
-                files=len(noted),
-                bytes=sum(file.size for file in noted),
-                first=noted[0].minute,
-                last=noted[-1].minute,
-                region=self._region,
-                account=account,
-            )
-            key = None if self._signing_key is None else await self._signing_key()
-            if key is None and self._signing_key is not None:
-                raise _NoKey
-            await self._disk.run(partial(self._note, removal, key))
-            log.info("removing old audit files", folder=str(self._root), **msgspec.to_builtins(removal))
+    async def _delete(self, account: str, day: date, files: Iterable[StoredFile]) -> None:
+        """Leaves `_settled` as it is: it may not include these files, and must never be too small."""
         for file in files:
             await self._disk.run(partial(self._disk.remove, file.path))
-            self._sizes[file.path.parent] -= file.size
-        for folder in dict.fromkeys(file.path.parent for file in files):
-            await self._disk.run(partial(self._remove_if_empty, folder))
+        await self._disk.run(partial(self._trail.remove_if_empty, account, day))
 
     def _note(self, removal: Removal, key: DigestKey | None) -> None:
         line = msgspec.json.encode(removal if key is None else sign_removal(removal, key))
@@ -265,14 +293,42 @@ class Retention:
         self._disk.make_folder(self._notes.parent)
         self._disk.replace(self._notes, b"\n".join(lines) + b"\n")
 
-    def _remove_if_empty(self, folder: Path) -> None:
-        """Removes a day's directory, and those of its month and year, if they are empty."""
-        for emptied in (folder, folder.parent, folder.parent.parent):
-            self._disk.remove_folder(emptied)
+    def _noted(self) -> list[Removal]:
+        removals = []
+        for line in (self._disk.read(self._notes) or b"").splitlines():
+            with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+                removals.append(msgspec.json.decode(line, type=Removal))
+        return removals
+
+    def _remember_cuts(self, removals: Iterable[Removal]) -> None:
+        for removal in removals:
+            if removal.reason == FOR_SPACE:
+                with suppress(ValueError):
+                    cut_at = datetime.strptime(removal.time, TIME_FORMAT).replace(tzinfo=UTC)
+                    newest = datetime.strptime(removal.last, MINUTE_FORMAT).replace(tzinfo=UTC)
+                    self._last_cut = cut_at, max(newest, self._last_cut[1] if self._last_cut else newest)
 
 
-def _account_of(day_folder: Path) -> str:
-    return day_folder.parents[4].name
+def _moment(nanoseconds: int) -> datetime:
+    return datetime.fromtimestamp(nanoseconds // SECOND, UTC)
+
+
+def _with_files(removal: Removal, files: Iterable[StoredFile]) -> Removal:
+    """Adds the files to a note, except for summaries."""
+    noted = [file for file in files if file.is_evidence]
+    minutes = [*filter(None, (removal.first, removal.last)), *(file.minute for file in noted)]
+    return replace(
+        removal,
+        files=removal.files + len(noted),
+        bytes=removal.bytes + sum(file.length for file in noted),
+        first=min(minutes, default=""),
+        last=max(minutes, default=""),
+    )
+
+
+def _cap(sizes: Collection[int], limit: int) -> int:
+    """Returns the size to which the largest accounts are cut. None is larger if their total is within the limit."""
+    return fair_size(sizes, limit - limit // SPARE) if sum(sizes) > limit else limit
 
 
 def fair_size(sizes: Collection[int], total: int) -> int:
@@ -298,14 +354,3 @@ def _trimmed(lines: Sequence[bytes]) -> list[bytes]:
     of_all = furthest.get("", ("", 0))[0]
     needed = {place for last, place in furthest.values() if last >= of_all}
     return [line for place, line in enumerate(lines) if place in needed or place >= len(lines) - LINES_MAX]
-
-
-def _first(files: Sequence[_File], size: int) -> list[_File]:
-    """Returns the shortest prefix of `files` that totals at least `size` bytes, or all of them."""
-    chosen = []
-    for file in files:
-        if size <= 0:
-            break
-        chosen.append(file)
-        size -= file.size
-    return chosen

@@ -6,7 +6,6 @@ from pathlib import Path
 from keycluster.cluster.environment import Bucket, Environment, ObjectStore
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
 from keycluster.node.audit.retention import Retention, SigningKey
-from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 from keycluster.node.object_stores.directory_store import DirectoryStore
 
@@ -26,11 +25,11 @@ def object_store(
     *,
     signing_key: SigningKey | None = None,
     proven_time: Callable[[], int] | None = None,
-) -> tuple[ObjectStore, list[ActorSpec]]:
-    """Returns the store and its maintenance actors. Raises `ObjectStoreUnfit`."""
+) -> tuple[ObjectStore, Retention | None]:
+    """Returns the store and, for a directory, its retention. Raises `ObjectStoreUnfit`."""
     audit = config.audit
     if isinstance(audit.objects, Bucket):
-        return environment.open_bucket(audit.objects), []
+        return environment.open_bucket(audit.objects), None
     folder = audit.objects or config.data / OBJECTS_FOLDER
     disk = environment.objects_disk or environment.audit_disk
     retention = Retention(
@@ -40,8 +39,9 @@ def object_store(
         clock=environment.clock,
         keep_days=audit.keep_days,
         keep_bytes=audit.keep_bytes,
+        data=config.data,
         region=config.region,
         signing_key=signing_key,
         proven_time=proven_time,
     )
-    return DirectoryStore(folder, disk), [ActorSpec("audit retention", retention.run, OnFailure.RESTART)]
+    return DirectoryStore(folder, disk), retention

@@ -13,12 +13,15 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from keycluster.cluster.environment import Disk
+from keycluster.cluster.environment import Disk, Inodes
 from keycluster.cluster.store.errors import DiskFull
 
 TRY_AGAIN_S: Final = 1.0
 LOW_BYTES: Final = 1 << 30
 """Operators are warned if less space than this is free."""
+LOW_INODES: Final = 100_000
+LOW_INODES_SHARE: Final = 10
+"""They are also warned if fewer than `LOW_INODES` are free, and less than 1/`LOW_INODES_SHARE` of all."""
 
 T = TypeVar("T")
 
@@ -32,6 +35,7 @@ class StoreExecutor:
         self._disk = disk
         self._folder = folder
         self._free: int | None = None
+        self._inodes = Inodes(0, 0)
         self._held_up = 0
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -61,8 +65,9 @@ class StoreExecutor:
                 log.info("the disk has free space again", folder=str(self._folder))
 
     async def measure(self) -> int:
-        """Returns the number of free bytes on the disk, and remembers it for `warning`."""
-        free = self._free = await self.run(lambda: self._disk.free(self._folder))
+        """Returns the number of free bytes on the disk, and remembers it and the inodes for `warning`."""
+        free, self._inodes = await self.run(lambda: (self._disk.free(self._folder), self._disk.inodes(self._folder)))
+        self._free = free
         return free
 
     @property
@@ -72,6 +77,11 @@ class StoreExecutor:
 
     def warning(self) -> str | None:
         """Returns a warning if the disk is full or nearly full, or None."""
+        if self._inodes.free < min(LOW_INODES, self._inodes.total // LOW_INODES_SHARE):
+            return (
+                f"the disk of {self._folder} has only {self._inodes.free:,} inodes left, and without any this node "
+                "can't serve requests: enlarge the disk, or delete other files, however small"
+            )
         if self._held_up:
             return f"the disk of {self._folder} is full: this node can't serve requests until space is freed"
         if self._free is None or self._free >= LOW_BYTES:

@@ -35,6 +35,7 @@ from keycluster.cluster.environment import (
     Bucket,
     Environment,
     FolderInUse,
+    Inodes,
     ObjectStoreUnfit,
     Renewable,
     WrapError,
@@ -317,6 +318,13 @@ class RealDisk:
 
     def capacity(self, folder: Path) -> int:
         return shutil.disk_usage(folder).total
+
+    def inodes(self, folder: Path) -> Inodes:
+        found = os.statvfs(folder)
+        return Inodes(found.f_favail, found.f_files)
+
+    def device(self, folder: Path) -> int:
+        return folder.stat().st_dev
 
     def rename(self, old: Path, new: Path) -> None:
         _sync_content(old)

@@ -22,6 +22,7 @@ from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.health.catalogue import CHECKS
+from keycluster.node.audit import retention
 from keycluster.node.config import ArchiveConfig, AuditConfig, BalancingConfig, write_config
 from keycluster.node.consensus import sync_times
 from keycluster.node.issuers import fetcher
@@ -397,6 +398,16 @@ class SmallDisk(RealDisk):
 
     async def run_append(self, *arguments, **named):
         await self.run(partial(self.append, *arguments, **named))
+
+
+async def test_records_that_were_deleted_for_lack_of_space(tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "EVERY_S", 0.1)
+    disk = SmallDisk()
+    disk.capacity = lambda folder: 1000
+    async with patient_region(tmp_path, environments={"n0": replace(real_environment(), objects_disk=disk)}) as patient:
+        disk.free_bytes = 1
+        finding = await patient.finds("trail", "audit records were deleted up to")
+        assert "Enlarge the disk" in finding["remedy"]
 
 
 async def test_disks(tmp_path):

@@ -10,9 +10,12 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keycluster.cluster.environment import Inodes
 from keycluster.cluster.types import SECOND, WallTime
+from keycluster.health.limits import DISK_FREE_BYTES_MIN
 from keycluster.node.audit import retention
-from keycluster.node.audit.retention import LINES_MAX, Removal, Retention, fair_size, read_removals
+from keycluster.node.audit.removals import Removal, read_removals
+from keycluster.node.audit.retention import LINES_MAX, Retention, fair_size
 from keycluster.node.audit.summaries import layout
 from keycluster.node.system.environment import RealClock, RealDisk
 from keycluster.simulations.disk import CrashDisk
@@ -22,6 +25,8 @@ ROOT = Path("/objects")
 NOTES = ROOT / "removed/us-east-1_n1.jsonl"
 ACCOUNTS = ("111122223333", "444455556666")
 TODAY = date(2026, 9, 21)
+BLOCK = 4096
+GIB = 1 << 30
 
 
 class Clock(RealClock):
@@ -41,8 +46,30 @@ def digest_path(day: date, account: str = ACCOUNTS[0]) -> Path:
     return ROOT / f"AWSLogs/{account}/CloudTrail-Digest/us-east-1/{day:%Y/%m/%d}/{name}"
 
 
-def filled(*paths: Path, size: int = 1000) -> CrashDisk:
-    disk = CrashDisk(1)
+class ReportingDisk(CrashDisk):
+    """Reports the room that the test sets, and counts its listings."""
+
+    room, size_of_disk, free_inodes, has_data, listings = 100 * GIB, 100 * GIB, Inodes(0, 0), False, 0
+
+    def free(self, folder):
+        return self.room
+
+    def capacity(self, folder):
+        return self.size_of_disk
+
+    def inodes(self, folder):
+        return self.free_inodes
+
+    def device(self, folder):
+        return int(folder == ROOT or self.has_data)
+
+    def list(self, path):
+        self.listings += 1
+        return super().list(path)
+
+
+def filled(*paths: Path, size: int = 1000) -> ReportingDisk:
+    disk = ReportingDisk(1)
     for path in paths:
         disk.make_folder(path.parent)
         disk.create(path, bytes(size))
@@ -59,7 +86,13 @@ def removals(disk: CrashDisk) -> list[Removal]:
 
 def retention_on(disk: Any, *, clock: Any = None, keep_days: int = 10, keep_bytes: int | None = None) -> Retention:
     return Retention(
-        ROOT, owner="us-east-1_n1", disk=disk, clock=clock or Clock(), keep_days=keep_days, keep_bytes=keep_bytes
+        ROOT,
+        owner="us-east-1_n1",
+        disk=disk,
+        clock=clock or Clock(),
+        keep_days=keep_days,
+        keep_bytes=keep_bytes,
+        data=Path("/data"),
     )
 
 
@@ -85,7 +118,7 @@ async def test_oldest_go_for_want_of_room(autojump_clock: Any) -> None:
     minutes = [f"{minute // 60:02}{minute % 60:02}" for minute in range(50)]
     files = [log_path(TODAY, account, minute) for minute in minutes for account in ACCOUNTS]
     disk = filled(*files)
-    keeper = retention_on(disk, keep_bytes=80_000)
+    keeper = retention_on(disk, keep_bytes=80 * BLOCK)
     await keeper.sweep()
     assert left(disk) == set(files[24:])
     assert [(one.reason, one.account, one.files, one.last) for one in removals(disk)] == [
@@ -100,7 +133,7 @@ async def test_large_account_pushes_out_only_its_own_files(autojump_clock: Any) 
     small = [log_path(TODAY - timedelta(days=age), ACCOUNTS[0]) for age in (9, 8, 7)]
     large = [log_path(TODAY, ACCOUNTS[1], f"00{minute:02}") for minute in range(50)]
     disk = filled(*small, *large)
-    await retention_on(disk, keep_bytes=20_000).sweep()
+    await retention_on(disk, keep_bytes=20 * BLOCK).sweep()
     assert left(disk) == {*small, *large[34:]}
     assert [one.account for one in removals(disk)] == [ACCOUNTS[1]]
 
@@ -139,12 +172,12 @@ async def test_each_accounts_last_note_is_kept(autojump_clock: Any, monkeypatch:
     """It survives any number of later notes about other accounts."""
     monkeypatch.setattr(retention, "LINES_MAX", 2)
     disk = filled(*(log_path(TODAY, ACCOUNTS[0], f"00{minute:02}") for minute in range(5)))
-    keeper = retention_on(disk, keep_bytes=4000)
+    keeper = retention_on(disk, keep_bytes=4 * BLOCK)
     for minute in range(9):
         await keeper.sweep()
         path = log_path(TODAY, ACCOUNTS[1], f"01{minute:02}")
         disk.make_folder(path.parent)
-        disk.create(path, bytes(1500))
+        disk.create(path, bytes(BLOCK + 1))
     assert [one.account for one in removals(disk)] == [ACCOUNTS[0], ACCOUNTS[1], ACCOUNTS[1]]
 
 
@@ -152,7 +185,7 @@ async def test_what_other_nodes_removed_counts_no_more(autojump_clock: Any) -> N
     """The nodes of `keycluster dev` share a directory."""
     files = [log_path(TODAY - timedelta(days=age)) for age in range(7)]
     disk = filled(*files)
-    keeper = retention_on(disk, keep_bytes=7000)
+    keeper = retention_on(disk, keep_bytes=7 * BLOCK)
     await keeper.sweep()
     for path in files[-2:]:
         disk.remove(path)
@@ -161,12 +194,89 @@ async def test_what_other_nodes_removed_counts_no_more(autojump_clock: Any) -> N
     assert removals(disk) == []
 
 
-async def test_default_is_a_part_of_the_disk(autojump_clock: Any) -> None:
-    files = [log_path(TODAY, minute=f"00{minute:02}") for minute in range(20)]
+def of_today(count: int) -> list[Path]:
+    return [log_path(TODAY, minute=f"{minute // 60:02}{minute % 60:02}") for minute in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("free_blocks", "free_inodes", "removed"),
+    [
+        (100, Inodes(0, 0), 0),
+        (40, Inodes(40, 200), 0),
+        (20, Inodes(0, 0), 24),
+        (100, Inodes(20, 200), 24),
+        (0, Inodes(0, 200), 43),
+    ],
+    ids=["half free", "the reserve is free", "short of blocks", "short of inodes", "full"],
+)
+async def test_files_go_early_only_if_the_disk_runs_short(autojump_clock, free_blocks, free_inodes, removed):
+    """The trail has half of its disk. It gives up what the reserve of a fifth lacks, and a twentieth of the rest."""
+    files = of_today(100)
     disk = filled(*files)
-    disk.bytes_max = 100_000
+    disk.size_of_disk, disk.room, disk.free_inodes = 200 * BLOCK, free_blocks * BLOCK, free_inodes
+    keeper = retention_on(disk)
+    await keeper.sweep()
+    assert left(disk) == set(files[removed:])
+    assert (keeper.warning() is None) == (not removed)
+
+
+async def test_other_files_cannot_push_the_trail_out(autojump_clock):
+    files = of_today(20)
+    disk = filled(*files)
+    disk.size_of_disk, disk.room, disk.free_inodes = 200 * BLOCK, 0, Inodes(0, 200)
     await retention_on(disk).sweep()
-    assert left(disk) == set(files[11:])  # 10,000 bytes are a tenth, less a twentieth of them.
+    assert left(disk) == set(files)
+
+
+async def test_the_trail_leaves_its_node_more_room_than_doctor_asks_for(autojump_clock):
+    files = of_today(100)
+    disk = filled(*files)
+    disk.size_of_disk, disk.room = 200 * BLOCK, DISK_FREE_BYTES_MIN
+    await retention_on(disk).sweep()
+    assert left(disk) == set(files)
+    disk.has_data = True
+    await retention_on(disk).sweep()
+    assert left(disk) == set(files[81:])
+
+
+async def test_an_early_removal_is_reported_for_a_month_unless_it_was_asked_for(autojump_clock):
+    """The warning survives a restart."""
+    disk, clock = filled(*of_today(100)), Clock()
+    disk.size_of_disk, disk.room = 200 * BLOCK, 20 * BLOCK
+    await retention_on(disk).sweep()
+    disk.room = 100 * BLOCK
+    restarted, limited = (retention_on(disk, clock=clock, keep_days=400, keep_bytes=limit) for limit in (None, GIB))
+    for keeper in (restarted, limited):
+        await keeper.sweep()
+    assert "deleted up to 2026-09-21 00:23 UTC" in restarted.warning()
+    assert limited.warning() is None
+    clock.day += timedelta(days=31)
+    assert restarted.warning() is None
+
+
+async def test_new_files_count_although_old_days_are_not_measured_again(autojump_clock):
+    days = [TODAY + timedelta(days=number) for number in range(-3, 6)]
+    disk, clock = filled(*map(log_path, days[:4])), Clock()
+    keeper = retention_on(disk, clock=clock, keep_bytes=8 * BLOCK)
+    for clock.day in days[4:]:
+        assert removals(disk) == []
+        disk.make_folder(log_path(clock.day).parent)
+        disk.create(log_path(clock.day), b"x")
+        await keeper.sweep()
+    assert left(disk) == set(map(log_path, days[2:]))
+
+
+@pytest.mark.parametrize("keep_bytes", [None, GIB])
+async def test_later_sweeps_do_not_list_old_days(autojump_clock, keep_bytes):
+    async def cost(days):
+        disk = filled(*(log_path(TODAY - timedelta(days=age)) for age in range(days)))
+        keeper = retention_on(disk, keep_days=400, keep_bytes=keep_bytes)
+        await keeper.sweep()
+        disk.listings = 0
+        await keeper.sweep()
+        return disk.listings
+
+    assert await cost(100) == await cost(5)
 
 
 async def test_others_files_are_left_alone(autojump_clock: Any) -> None:
@@ -204,7 +314,7 @@ async def test_wrong_clock_removes_nothing(autojump_clock: Any) -> None:
     clock.day = TODAY
     await retention_on(disk, clock=clock).sweep()
     assert left(disk) == {timeless, recent, ahead}
-    await retention_on(disk, clock=clock, keep_bytes=1060).sweep()
+    await retention_on(disk, clock=clock, keep_bytes=2 * BLOCK - 1).sweep()
     assert left(disk) == {timeless}
 
 
@@ -286,7 +396,7 @@ async def test_real_folders(tmp_path: Path) -> None:
     assert [one.files for lines in noted for one in lines] in ([1], [1, 1])
 
 
-@pytest.mark.parametrize("limit", [{"keep_days": 1}, {"keep_bytes": 8_500}], ids=str)
+@pytest.mark.parametrize("limit", [{"keep_days": 1}, {"keep_bytes": 17 * BLOCK // 2}], ids=str)
 async def test_summaries_go_with_their_files_and_are_in_no_note(autojump_clock, limit):
     def with_summaries(age):
         log = str(log_path(TODAY - timedelta(days=age)).relative_to(ROOT))

@@ -39,10 +39,10 @@ def environment() -> Environment:
     ("audit", "place"), [("", "/var/lib/keycluster/objects"), ("objects = '/mnt/trail'", "/mnt/trail")]
 )
 def test_folders_are_kept_in_order(environment: Environment, audit: str, place: str) -> None:
-    store, actors = object_store(node(audit), environment)
+    store, retention = object_store(node(audit), environment)
     assert isinstance(store, DirectoryStore)
     assert str(store) == place
-    assert [actor.name for actor in actors] == ["audit retention"]
+    assert retention is not None
 
 
 def test_buckets_come_from_the_environment(environment: Environment) -> None:
@@ -50,7 +50,7 @@ def test_buckets_come_from_the_environment(environment: Environment) -> None:
     opened: list[Bucket] = []
     simulated = SimObjectStore(1)
     environment = replace(environment, open_bucket=lambda bucket: (opened.append(bucket), simulated)[1])
-    assert object_store(node("objects = 's3://trail/kms'"), environment) == (simulated, [])
+    assert object_store(node("objects = 's3://trail/kms'"), environment) == (simulated, None)
     assert opened == [Bucket("trail", "kms")]
 
 

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from keycluster.cluster.consensus.peer_messages import RoomLeft
-from keycluster.cluster.environment import Disk
+from keycluster.cluster.environment import Disk, Inodes
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.types import NodeId
 from keycluster.node.consensus.disk_space import FLOOR_BYTES, MEASURE_EVERY_S, DiskSpaceMonitor
@@ -22,12 +22,16 @@ class FillingDisk:
 
     def __init__(self) -> None:
         self.bytes_free = FLOOR_BYTES
+        self.inodes_left = Inodes(0, 0)
 
     async def run(self, work):
         return work()
 
     def free(self, folder: Path) -> int:
         return self.bytes_free
+
+    def inodes(self, folder: Path) -> Inodes:
+        return self.inodes_left
 
 
 class Voter:
@@ -91,3 +95,15 @@ async def test_members_are_told_regularly(nursery: trio.Nursery, autojump_clock:
     await nursery.start(older.room.run)
     await trio.testing.wait_all_tasks_blocked()
     assert older.sent == []
+
+
+async def test_a_disk_without_inodes_is_nearly_full() -> None:
+    """A file system that sets no limit, or a large one with many left, is not."""
+    disk = FillingDisk()
+    disk.bytes_free, work = 1 << 40, StoreExecutor(cast(Disk, disk), Path())
+    for disk.inodes_left in (Inodes(0, 0), Inodes(4_000, 40_000), Inodes(200_000, 10**8)):
+        await work.measure()
+        assert work.warning() is None
+    disk.inodes_left = Inodes(3_999, 40_000)
+    await work.measure()
+    assert "only 3,999 inodes left" in str(work.warning())

@@ -12,6 +12,7 @@ import trio
 from keycluster.cluster.types import WallTime
 from keycluster.node.audit.removals import Removal, read_removals, sign_removal
 from keycluster.node.audit.retention import Retention
+from keycluster.node.audit.trail_directory import BLOCK_BYTES
 from keycluster.node.system.environment import RealClock, RealDisk
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
 from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
@@ -54,7 +55,7 @@ def test_trail_is_sound_whatever_retention_removes(copy: Path, made: SmallTrail,
 
     key = made.region.maker().signing_key
     while len(logs(copy)) > 1:
-        size = sum(path.stat().st_size for path in (copy / "AWSLogs").rglob("*.json*"))
+        size = sum(-(-path.stat().st_size // BLOCK_BYTES) * BLOCK_BYTES for path in (copy / "AWSLogs").rglob("*.json*"))
         retention = Retention(
             copy,
             owner="us-east-1_n1",
