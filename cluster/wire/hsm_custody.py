@@ -123,6 +123,8 @@ class BackupState(HsmMessage, frozen=True, gc=False):
     warning: str
     last_s: int
     """The time of the last backup, manual or automatic, in seconds since 1970, or 0."""
+    decrypt_only_keys: int = 0
+    """The number of custom key stores' keys that can't encrypt until a backup has new material. Link version 6."""
 
     @property
     def is_automatic(self) -> bool:

@@ -36,3 +36,6 @@ RESTRICTION_RECORDS: Final = LinkFeature(4, "A restriction has its own record, w
 SUSPENSION: Final = LinkFeature(4, "A member that was removed while it was unreachable keeps its keys for the officer.")
 
 DEVICE_KEYS: Final = LinkFeature(5, "A key in the tenant's devices can encrypt key stores' ciphertexts a second time.")
+
+HELD_AFTER_RESTORE: Final = LinkFeature(6, "A key's new material after a restore encrypts only once a backup has it.")
+BACKUP_GATE: Final = LinkFeature(6, "No permanent key is created while automatic backups work at no member.")

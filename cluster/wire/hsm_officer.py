@@ -419,8 +419,10 @@ class Members(HsmMessage, frozen=True, gc=False):
 class ReadHealth(HsmRequest, frozen=True, gc=False):
     """Reads the part of a member's status that its monitoring port also shows.
 
-    The request needs version 3 of the HSM link protocol.
+    The request needs version 3 of the HSM link protocol, or version 6 if another member sends it.
     """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.MEMBER)
 
 
 class Health(HsmMessage, frozen=True, gc=False):

@@ -1,6 +1,6 @@
 """Creates, uses and deletes the cluster's keys on this HSM node."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Final
 
@@ -66,6 +66,7 @@ class TenantKeys:
         token: Token,
         double: DoubleEncryption,
         clock: Clock,
+        require_backups: Callable[[], Awaitable[None]],
     ) -> None:
         self._sharing = sharing
         self._others = others
@@ -73,11 +74,14 @@ class TenantKeys:
         self._token = token
         self._double = double
         self._clock = clock
+        self._require_backups = require_backups
 
     # Writes.
 
     async def make(self, request: MakeKey, request_id: bytes, *, is_additional: bool = False) -> KeyMade:
         """Creates and replicates an AES key. Idempotent: a retry sends the existing key to the members that lack it."""
+        if request.key not in self._sharing.keys:
+            await self._require_backups()
         await self._sharing.new_key(
             request.key, request_id=request_id, made_at=self._clock.wall(), is_additional=is_additional
         )
@@ -189,7 +193,7 @@ class TenantKeys:
         if is_uncertain and max(map(device_serial, facts.values())) < self._sharing.device_serial:
             raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
         if isinstance(request, Encrypt):
-            if request.key == KMIP_KEY or self._sharing.chain.generation or self._sharing.device_serial:
+            if request.key == KMIP_KEY or self._sharing.has_replaced_material:
                 facts = self._newest_materials(request.key, facts)
             material = await self._material_to_encrypt_with(request.key, facts)
             return device_key_of(facts[material]), PlannedUse(Use(material, True, request.content, request.aad))
@@ -216,8 +220,8 @@ class TenantKeys:
         Once a key's new material is released (`fresh_material.py`), its older versions only decrypt.
         """
         if key != KMIP_KEY:
-            if not (facts := released(facts, self._sharing.store.get)):
-                raise HsmRefusal(HsmCode.NOT_READY, "this member has only material of the key that awaits a backup")
+            if not (facts := released(facts, self._sharing)):
+                raise HsmRefusal(HsmCode.AWAITS_BACKUP, "the key only decrypts until a backup has its new material")
             ranks = {material: precedence(fact) for material, fact in facts.items()}
             highest = max(ranks.values())
             return {material: fact for material, fact in facts.items() if ranks[material] == highest}

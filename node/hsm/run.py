@@ -108,15 +108,38 @@ class HsmNode:
         access = ClientAccess(self.sharing, self.others, self.users, clock=clock)
         self.device = None if config.device is None else Device(config.device, config.data, disk)
         double = DoubleEncryption(self.token, self.device, entropy)
-        self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, double=double, clock=clock)
         self.attempts = RotationAttempts(self.sharing, self.others)
         self.upkeep = StoreUpkeep(config.node, (store,), environment)
         members = MembershipCommands(
             self.sharing, self.others, self.attempts, token=self.token, log=self.log, upkeep=self.upkeep
         )
+        snapshots = SnapshotSource(
+            self.sharing, self.others, token=self.token, private_key=secrets.private_key, clock=clock, entropy=entropy
+        )
+        self.backups = AutomaticBackups(
+            self.sharing,
+            self.others,
+            snapshots,
+            trouble=members.trouble,
+            hsm_log=self.log,
+            environment=environment,
+            open_store=open_store,
+        )
+        require_backups = self.backups.require_working
+        self.keys = TenantKeys(
+            self.sharing,
+            self.others,
+            encryptions,
+            token=self.token,
+            double=double,
+            clock=clock,
+            require_backups=require_backups,
+        )
         rate = KeyUseLimiter(clock, config.uses_per_second)
         masking = MaskingKeys(self.sharing, self.others, token=self.token)
-        self.application_keys = ApplicationKeys(self.sharing, self.others, masking, token=self.token, clock=clock)
+        self.application_keys = ApplicationKeys(
+            self.sharing, self.others, masking, token=self.token, clock=clock, require_backups=require_backups
+        )
         self.crypto_users = CryptoUsers(
             self.sharing,
             self.others,
@@ -132,18 +155,6 @@ class HsmNode:
             me=self.sharing.me,
             clock=clock,
             uses_per_second=config.uses_per_second,
-        )
-        snapshots = SnapshotSource(
-            self.sharing, self.others, token=self.token, private_key=secrets.private_key, clock=clock, entropy=entropy
-        )
-        self.backups = AutomaticBackups(
-            self.sharing,
-            self.others,
-            snapshots,
-            trouble=members.trouble,
-            hsm_log=self.log,
-            environment=environment,
-            open_store=open_store,
         )
         custody = CustodyCommands(self.sharing, self.others, self.backups, clock=clock, entropy=entropy)
         self.device_keys = DeviceKeys(
@@ -176,7 +187,7 @@ class HsmNode:
             clock=clock,
             helpers=environment.helpers,
         )
-        kmip_objects = SharedObjects(self.sharing, self.others)
+        kmip_objects = SharedObjects(self.sharing, self.others, require_backups=require_backups)
         self.kmip = KmipOperations(kmip_host, kmip_objects, self.application_keys, clock=clock, entropy=entropy)
         self.members = members
         self.extra_actors: list[ActorSpec] = []

@@ -25,8 +25,18 @@ _TEXTS: Final[Mapping[HsmCode, str]] = {
     HsmCode.KEY_EXHAUSTED: "This KMS key has reached its encryption limit. It still decrypts; encrypt with a new key.",
     HsmCode.TOO_FEW_COPIES: "The CloudHSM cluster must have active HSMs in at least two Availability Zones.",
     HsmCode.TOKEN_FULL: "The HSMs of the CloudHSM cluster have no capacity for another key.",
+    HsmCode.AWAITS_BACKUP: (
+        "This KMS key only decrypts until a backup of the restored CloudHSM cluster, and all of its HSMs, have the "
+        "key's new material. Run `keycluster hsm backup enable` or `keycluster hsm backup create`."
+    ),
+    HsmCode.BACKUPS_FAILING: (
+        "Automatic backups work at no HSM of the CloudHSM cluster. Repair them (`keycluster hsm backup status` shows "
+        "the cause), or run `keycluster hsm backup off`."
+    ),
 }
-_ELSEWHERE: Final = frozenset({HsmCode.KEY_NOT_FOUND, HsmCode.NOT_ALLOWED})
+_ELSEWHERE: Final = frozenset(
+    {HsmCode.KEY_NOT_FOUND, HsmCode.NOT_ALLOWED, HsmCode.AWAITS_BACKUP, HsmCode.BACKUPS_FAILING}
+)
 _CODES: Final[Mapping[str, type[KmsError]]] = {
     "CreateKey": CloudHsmClusterInvalidConfigurationException,
     "GenerateRandom": CustomKeyStoreInvalidStateException,
@@ -37,7 +47,7 @@ _CODES: Final[Mapping[str, type[KmsError]]] = {
 def may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
     """Whether a request that this HSM rejected may succeed on another.
 
-    Another HSM may have a key that this one lacks, or may not have closed our session.
+    Another HSM may have a key or its release, may not have closed our session, or may reach one whose backups work.
     """
     return refusal.retryable or refusal.code in _ELSEWHERE
 

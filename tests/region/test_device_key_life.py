@@ -141,6 +141,7 @@ def test_a_restored_cluster_keeps_all_material_and_decrypts_once_it_has_the_devi
         restart(site, tmp_path, "c", devices["a"])
         restart(site, tmp_path, "d", devices["b"])
         wait_until_healthy(site)
+        site.run(f"backup create restored.backup {TENANT}")
         blobs += [encrypt_when_connected(kms, key) for key in keys]
         assert {kms.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs} == {PLAINTEXT}
         assert {len(blob) for blob in blobs} == {len(unprotected) + 32}

@@ -168,6 +168,7 @@ def test_a_cluster_lost_under_load_keeps_all_keys_and_revocations_older_than_a_m
             with suppress(ClientError):
                 kms.encrypt(KeyId=key_id, Plaintext=b"data")
                 lost.remove(key_id)
+        kms.create_key(Origin="AWS_CLOUDHSM", CustomKeyStoreId=store)
         wait_for(lambda: "keys without a backup" in doctor())
         report = doctor()
         named = {key_id for key_id in load.kms_keys if key_id in report}

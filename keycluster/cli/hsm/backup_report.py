@@ -23,6 +23,7 @@ def state_json(state: BackupState | None) -> dict[str, Any]:
     return {
         "KeysWithoutBackup": state.keys_without_backup,
         "KeysWithOldMaterial": state.exposed_keys,
+        "DecryptOnlyKeys": state.decrypt_only_keys,
         "AutomaticBackups": automatic if state.place else None,
     }
 
@@ -48,6 +49,11 @@ def state_lines(statuses: Statuses) -> list[str]:
         )
     elif states and not unknown:
         lines.append("every key is in a backup")
+    if count := max((each.decrypt_only_keys for each in states.values()), default=0):
+        lines.append(
+            f"key store keys that only decrypt: {count:,}. New material needs a backup, and all members serving with "
+            "capacity in their tokens"
+        )
     if unknown:
         lines.append(f"not checked: whether a backup has all keys of {', '.join(unknown)}")
     return [*map(printable, lines), *old_material_lines(statuses), *device_lines(statuses)]

@@ -29,9 +29,11 @@ from keycluster.cluster.environment import (
     ObjectTooLarge,
 )
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupState, SetBackupStore
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.hsm.custody import backup_store
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup
 from keycluster.node.hsm.custody.coverage import BackupContents
@@ -39,6 +41,7 @@ from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, last_backup
 from keycluster.node.hsm.custody.snapshots import SnapshotSource
 from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
+from keycluster.node.hsm.state.member_reports import reported_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
@@ -55,11 +58,18 @@ It leaves time to repeat one failed attempt within a minute.
 """
 RETRY_S: Final = 5.0
 LATE_S: Final = 60.0
+FIRST_ROUND_S_MAX: Final = 2 * POLL_S
+"""The longest that a key's creation waits for the first backup after a start, if no other member has stored one."""
+FIRST_ROUND_CHECK_S: Final = 0.25
 CHORE_S_MAX: Final = 5.0
 """The time limit for each task that accompanies a periodic backup, apart from writing the backup itself."""
 NOT_YET: Final = "no backup has been stored yet"
 NOT_SHARED: Final = "the directory has no other member's backup, so it may be on this machine: mount a shared one"
 OTHER_USER: Final = "permission denied: all members need the numeric user id that owns the directory, and this has %d"
+FAILING_EVERYWHERE: Final = (
+    "nothing was created, because automatic backups work at no member: repair them (`keycluster hsm backup status` "
+    "shows the cause), or run `keycluster hsm backup off`"
+)
 _FAILURES: Final = (ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken, ConfigError, HsmRefusal, TokenError)
 
 OpenStore = Callable[[Path | Bucket, Environment], ObjectStore]
@@ -141,7 +151,30 @@ class AutomaticBackups:
             trouble=series.setting.place and (self._member_trouble() or series.trouble),
             warning=series.warning,
             last_s=max(series.verified_s, last_backup_s(self._state.store.get) or 0),
+            decrypt_only_keys=len(self.snapshots.fresh.decrypt_only_keys()),
         )
+
+    async def require_working(self) -> None:
+        """Raises `HsmRefusal` if automatic backups are on, but work neither here nor at a member that this one reaches.
+
+        Call it before creating anything permanent. Otherwise, during an outage of the store:
+          1. A client creates a key, and encrypts with it for days.
+          2. The cluster is lost, and with it a key that the officer expected in a backup within a minute.
+        """
+        until = trio.current_time() + FIRST_ROUND_S_MAX
+        while not await self._is_off_or_working():
+            if self._series.trouble != NOT_YET or trio.current_time() >= until:
+                raise HsmRefusal(HsmCode.BACKUPS_FAILING, FAILING_EVERYWHERE)
+            await trio.sleep(FIRST_ROUND_CHECK_S)
+
+    async def _is_off_or_working(self) -> bool:
+        series = self._current()
+        if not series.setting.place or not series.trouble:
+            return True
+        # An older member can't be asked, and its backups may work.
+        if any(reported_version(self._state, node) < hsm_features.BACKUP_GATE.since for node in self._others.reached):
+            return True
+        return any(each.has_automatic_backups for each in (await self._others.ask(ReadHealth(), Health)).values())
 
     def _current(self) -> _Series:
         """Refreshes and returns the status of this HSM node's automatic backups.

@@ -179,5 +179,7 @@ def _translated(failure: HsmRefusal) -> KmipRefusal:
     """
     if failure.code is HsmCode.NOT_ALLOWED:
         return KmipRefusal(ResultReason.PERMISSION_DENIED, failure.message)
+    if failure.code is HsmCode.BACKUPS_FAILING:
+        return KmipRefusal(ResultReason.GENERAL_FAILURE, failure.message, outcome=failure.code)
     text = f"the HSM node is temporarily unavailable ({failure.code})"
     return KmipRefusal(ResultReason.GENERAL_FAILURE, text, outcome=failure.code)

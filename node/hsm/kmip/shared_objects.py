@@ -9,7 +9,7 @@ Revoke and Destroy take effect locally even without a second AZ, but report succ
 them (`state/durability.py`).
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -64,9 +64,12 @@ class _PendingRevocation(NamedTuple):
 class SharedObjects:
     """The replicated KMIP objects and their search index. Use it only on the event loop."""
 
-    def __init__(self, sharing: ReplicatedState, others: PeerConnections) -> None:
+    def __init__(
+        self, sharing: ReplicatedState, others: PeerConnections, *, require_backups: Callable[[], Awaitable[None]]
+    ) -> None:
         self._sharing = sharing
         self._others = others
+        self._require_backups = require_backups
         self._place = 0
         """The sequence number, in `RecordStore`, of the last record that has been indexed."""
         self._uids: dict[str, dict[str, None]] = {}
@@ -165,6 +168,7 @@ class SharedObjects:
         """
         new = {_name(each.uid): _encode(each) for each in objects if not each.version}
         if new:
+            await self._require_backups()
             await self.probe()
         for name, content in new.items():
             await self._sharing.say_withheld(name, content)

@@ -4,7 +4,8 @@ The cluster keeps its id and its CA, so certificates and custom key stores stay 
 removed.
 
 AES-GCM limits the encryptions per key, and the number performed after the backup is unknown. So restored key material
-only decrypts, and every key gets new material with a full quota of encryptions.
+only decrypts, and every key gets new material with a full quota of encryptions. That material is held until a backup
+has it (`fresh_material.py`).
 
 The tenant directory may show that the CA was rotated after the backup. The restored cluster then gets the newer CA and
 new masking keys, so the restore doesn't undo the rotation.
@@ -40,6 +41,7 @@ from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS
+from keycluster.node.hsm.fresh_material import HELD
 from keycluster.node.hsm.officer import ceremony
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, living_members, read_status, removal_version
 from keycluster.node.hsm.officer.journal import Event, JournalEntry, device_keys_in, quorums_in
@@ -52,7 +54,7 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant
 from keycluster.node.hsm.token.interface import Token, TokenFull
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
-from keycluster.node.hsm_protocol.facts import content_of, needed_device_keys
+from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, needed_device_keys
 from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember
 
 RESTORED_FROM: Final = b"restored-from/"
@@ -283,8 +285,10 @@ async def _add_materials(state: ReplicatedState, now: int) -> int:
     """
     names = sorted(state.keys)
     for done, name in enumerate(names):
+        # A backup that has a KMIP object also has the material that encrypts it, so that material needn't wait.
+        request_id = b"" if name == KMIP_KEY else HELD
         try:
-            await state.new_key(name, request_id=b"", made_at=now, is_additional=True)
+            await state.new_key(name, request_id=request_id, made_at=now, is_additional=True)
         except TokenFull:
             return len(names) - done
     return 0

@@ -129,7 +129,7 @@ class ReplicatedState:
         self._writing = trio.Lock()
         self._changing_keys = trio.Lock()
         self._members = self._read_members()
-        self._decrypt_only: set[bytes] = set()
+        self.decrypt_only: set[bytes] = set()
         """The names of the materials from a backup. No member has an encryption budget for them."""
         self._ended: set[bytes] = set()
         """Names of the key materials that belong to deleted keys but haven't been removed from the token yet."""
@@ -465,6 +465,11 @@ class ReplicatedState:
 
     # Keys.
 
+    @property
+    def has_replaced_material(self) -> bool:
+        """Whether a rotation, the adoption of a device key or a restore has ever called for new key material."""
+        return bool(self.chain.generation or self.device_serial or self.decrypt_only)
+
     async def set_device_key(self, key: DeviceKey, *, entropy: Entropy) -> Fact:
         """Makes `key` the current device key. Returns the record for the other members."""
         serial = self.device_serial
@@ -532,7 +537,7 @@ class ReplicatedState:
         joined later must ask its peers for part of their quotas.
         """
         spent = [material for material, state in self.store.keys.items() if not state.left and not state.used]
-        return [material for material in spent if material not in self._decrypt_only]
+        return [material for material in spent if material not in self.decrypt_only]
 
     def _note_key(self, record: Fact) -> None:
         materials = self.keys.setdefault(record.name[:KEY_NAME_BYTES], {})
@@ -540,8 +545,8 @@ class ReplicatedState:
         self._ended.discard(material_name(record))
         maker = self._members.get(NodeId(record.origin))
         if maker is not None and maker[1].is_lost:
-            self._decrypt_only.add(material_name(record))
-        for material in [each for each in materials if each in self._decrypt_only]:
+            self.decrypt_only.add(material_name(record))
+        for material in [each for each in materials if each in self.decrypt_only]:
             materials[material] = materials.pop(material)  # Last, because materials are tried in order.
 
     def _first_state(self, record: Fact) -> LocalKeyState:

@@ -83,9 +83,10 @@ class HsmSite:
         return created["ClusterId"], store
 
     def resume(self, region, kms, cluster: str, store: str) -> None:
-        """Starts the restored member c, adds d, and connects the store to them."""
+        """Starts the restored member c, adds d, takes a backup, and connects the store to them."""
         self.start("c")
         self.join("d")
+        self.run(f"backup create restored.backup {TENANT}")
         self.reconnect(region, kms, cluster, store)
 
     def reconnect(self, region, kms, cluster: str, store: str) -> None:

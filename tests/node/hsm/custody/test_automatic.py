@@ -8,7 +8,18 @@ from msgspec import msgpack
 
 from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.environment import ObjectStoreFailed
-from keycluster.cluster.wire.hsm import Content, Decrypt, DeleteKey, Encrypt, HsmCode, KeyMade, MakeKey, Spread
+from keycluster.cluster.wire import hsm_features
+from keycluster.cluster.wire.hsm import (
+    Content,
+    Decrypt,
+    DeleteKey,
+    Encrypt,
+    HsmCode,
+    HsmRefusal,
+    KeyMade,
+    MakeKey,
+    Spread,
+)
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_custody import ConfirmBackup, SetBackupStore
@@ -17,8 +28,11 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.node.hsm.custody import automatic
 from keycluster.node.hsm.custody.backup_format import BackupInvalid, read_backup
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup, expired
+from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, Tag
+from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure
 from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
 from keycluster.node.hsm.officer.stored_backups import merge_backups, newest_backups
+from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm.token.interface import Use
 from keycluster.node.object_stores.directory_archive import DirectoryArchive, open_archive
 from tests.support.node.hsm.applications import application_cluster, code_of
@@ -32,6 +46,7 @@ from tests.support.node.hsm.custody import (
     send,
     set_recovery_key,
 )
+from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, create, named
 
 pytestmark = pytest.mark.slow
 
@@ -140,6 +155,55 @@ async def test_a_store_that_would_not_restore_does_not_count(tmp_path, monkeypat
             assert not await site.enable()
         assert site.reported() == {1}
         assert all(fault in trouble for trouble in site.reported("trouble"))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("way_out", ["one member works", "off", "an older member"])
+async def test_no_permanent_key_is_created_while_backups_work_at_no_member(tmp_path, monkeypatch, way_out):
+    async with application_cluster(tmp_path) as cluster:
+        hsm, site, user = cluster.hsm, BackedUp(cluster.hsm, tmp_path), await cluster.user("web")
+        first, second = hsm.running.values()
+        await set_recovery_key(hsm.officer, hsm)
+        assert await site.enable()
+        await site.ask(MakeKey(KEY))
+        uid = named((await call(first, *create())).payload[-1].value)
+        for node in (first, second):
+            monkeypatch.setattr(node.backups._series.store, "names", refuse)
+        await trio.sleep(MINUTE_S)
+
+        session = Attributes("session", b"s", msgpack.encode(Extra(is_session_key=True)))
+        key = await user.generate_key(KeyType.P256, Usage.SIGN, session)
+        curve = attribute("Cryptographic Algorithm", enumeration(0, KeyPairAlgorithm.EC))
+        pair = structure(Tag.COMMON_TEMPLATE_ATTRIBUTE, curve, attribute("Cryptographic Length", integer(0, 256)))
+        creations = (
+            lambda: site.ask(MakeKey(OTHER)),
+            lambda: user.generate_key(KeyType.P256, Usage.SIGN, Attributes("new", b"n")),
+            lambda: user.store_certificate(hsm.tenant_ca, Attributes("ca", b"c")),
+            lambda: user.set_attributes(key.name, Attributes("kept", b"k")),
+        )
+        kmip_creations = create(), (Operation.CREATE_KEY_PAIR, [pair]), (Operation.REKEY, [uid])
+        before = first.backups.status().keys_without_backup
+        for creation in creations:
+            with pytest.raises(HsmRefusal, match="hsm backup off"):
+                await creation()
+        for creation in kmip_creations:
+            assert "hsm backup off" in str((await call(first, *creation)).refusal)
+        assert first.backups.status().keys_without_backup == before
+        await site.ask(MakeKey(KEY))  # The retry of a creation that has succeeded.
+        await site.ask(Encrypt(KEY, b"data", b""), Content)
+
+        if way_out == "off":
+            await send(hsm.officer, SetBackupStore(""))
+        elif way_out == "an older member":
+            monkeypatch.setattr(member_reports, "HSM_LINK_VERSION", hsm_features.BACKUP_GATE.since - 1)
+            await second.others.tell([await member_reports.write_report(second.sharing)])
+        else:
+            second.backups._series.store = None
+            await trio.sleep(MINUTE_S)
+        for creation in creations:
+            await creation()
+        for creation in kmip_creations:
+            assert (await call(first, *creation)).refusal is None
 
 
 @pytest.mark.virtual_time

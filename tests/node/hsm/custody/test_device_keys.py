@@ -306,6 +306,7 @@ async def test_a_restore_keeps_the_device_key_in_force(tmp_path, is_backup_older
         await cluster.until_all_serve()
         assert report.device_keys == (FIRST,)
         assert await decrypt(cluster, before) == [b"data"]
+        await back_up(cluster)
         async with cluster.link(1) as link:
             assert (await link.ask(ReadHealth(), Health)).trouble == "its device key is unavailable"
             with pytest.raises(HsmRefusal, match="device key 'first'") as refused:

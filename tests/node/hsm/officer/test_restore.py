@@ -3,6 +3,7 @@
 import hashlib
 
 import pytest
+import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_der_private_key
@@ -31,17 +32,19 @@ from keycluster.node.hsm.officer import OfficerFailed, read_status
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.journal import Event, JournalEntry, entries_after, entry_for
 from keycluster.node.hsm.officer.restore import RestorePlan, check_cluster_is_lost, restore_cluster
-from keycluster.node.hsm.token.interface import TokenFailed
+from keycluster.node.hsm.token.interface import TokenFailed, TokenFull
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import (
     SHARED_KEY,
+    back_up,
     lose_and_restore,
     officer_with,
     opened_backup,
     require_two_of_three,
+    rotate,
     send,
     set_recovery_key,
 )
@@ -71,6 +74,7 @@ async def test_old_materials_only_decrypt_and_later_revocations_are_repeated(tmp
         assert (report.undeleted, len(report.revoked)) == ([LATER_GONE.hex()], 3)
         async with cluster.link(0) as link:
             assert (await link.ask(Decrypt(KEY, old, b""), Content)).content == b"old"
+            await back_up(cluster)
             [alone] = await link.ask_all([Encrypt(KEY, b"new", b"")])
             assert alone.code is HsmCode.TOO_FEW_COPIES
         await cluster.add("b", name="second")
@@ -92,6 +96,42 @@ async def test_old_materials_only_decrypt_and_later_revocations_are_repeated(tmp
             0,
             0,
         ]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("history", ["plain", "rotated", "full token"])
+async def test_a_restored_key_encrypts_only_what_a_second_restore_decrypts(tmp_path, monkeypatch, history):
+    async def full(*_):
+        raise TokenFull("the token is full")
+
+    async with hsm_cluster(tmp_path) as cluster:
+        await set_recovery_key(cluster.officer, cluster)
+        async with cluster.link(0) as link:
+            await link.ask(MakeKey(KEY), KeyMade)
+        if history == "rotated":
+            await rotate(cluster)
+        content = await back_up(cluster)
+        with monkeypatch.context() as patch:
+            if history == "full token":
+                patch.setattr(SoftwareToken, "make_key", full)
+            await lose_and_restore(cluster, content)
+        await cluster.add("b", name="second")
+        await cluster.until_all_serve()
+        await fetch_backup(cluster.officer)  # The officer never saves this one.
+        await trio.sleep(60)
+        for place, node in cluster.running.items():
+            async with cluster.link(place, identity=cluster.new_client("region")) as link:
+                [refusal] = await link.ask_all([Encrypt(KEY, b"new", b"")])
+            assert refusal.code is HsmCode.AWAITS_BACKUP
+            assert (node.backups.status().decrypt_only_keys, node.backups.status().exposed_keys) == (1, 0)
+
+        content = await back_up(cluster)
+        async with cluster.link(1, identity=cluster.new_client("region")) as link:
+            new = (await link.ask(Encrypt(KEY, b"new", b""), Content)).content
+        assert {node.backups.status().decrypt_only_keys for node in cluster.running.values()} == {0}
+        await lose_and_restore(cluster, content, "again")
+        async with cluster.link(0, identity=cluster.new_client("region")) as link:
+            assert (await link.ask(Decrypt(KEY, new, b""), Content)).content == b"new"
 
 
 async def test_kmip_objects_certificates_and_key_shares_are_restored(tmp_path):

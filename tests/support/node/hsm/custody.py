@@ -14,6 +14,7 @@ from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 from keycluster.node.hsm.custody.backup_format import open_backup, read_backup
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.officer.restore import RestorePlan, restore_cluster
 from keycluster.node.hsm.officer.rotation import begin_rotation, continue_rotation, plan_rotation
@@ -93,6 +94,13 @@ async def rotate(cluster, patience_s=20, **how):
     )
     assert progress.is_complete, progress.waiting
     return list(progress.waiting)
+
+
+async def back_up(cluster):
+    """Takes and confirms a backup, as `hsm backup create` does. Returns the file's content."""
+    content = (await fetch_backup(cluster.officer)).content
+    assert not await confirm_backup(cluster.officer, read_backup(content).header)
+    return content
 
 
 def opened_backup(cluster, content):

@@ -133,7 +133,7 @@ class KmipPermission(Item):
     content: object = None
 
     def object_at(self, node: HsmNode):
-        return SharedObjects(node.sharing, node.others).get(self.uid)
+        return SharedObjects(node.sharing, node.others, require_backups=node.backups.require_working).get(self.uid)
 
     def is_at(self, node):
         return self.object_at(node) is not None
