@@ -96,7 +96,7 @@ T = TypeVar("T")
 
 SETTLES_SECONDS: Final = 3.0
 ARCHIVE_WAIT_SECONDS: Final = 3.0
-"""The time for which the first use of a new key waits for a strict archive, before it fails with a retryable error."""
+"""The time for which the first use of a new key waits for the archive, before it fails with a retryable error."""
 ARCHIVE_POLL_SECONDS: Final = 0.01
 NOT_SERVING_TEXT: Final = "This node can't serve at the moment. Try another node of the region."
 DEADLINE_TEXT: Final = "The request could not be completed in time. It can be retried with the same request id."

@@ -27,7 +27,6 @@ from keycluster.cluster.schema.region.archive import (
     ArchivedSegment,
     ArchiveRecord,
     RecordArchivedSegment,
-    unarchived_keys,
 )
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.log import LogStore
@@ -201,8 +200,7 @@ class SegmentWriter:
             return LOOK_EVERY_S
         if not self._destination.is_leader:  # It may become the leader meanwhile.
             return min(self._stand_in_s - self.lag_s, INTERVAL_S / 2)
-        may_withhold = archive.is_strict or unarchived_keys(view, limit=1)
-        is_urgent = (may_withhold and self._key_written > archive.chain.end) or self._scanned > archive.chain.end
+        is_urgent = max(self._key_written, self._scanned) > archive.chain.end
         return began + (URGENT_INTERVAL_S if is_urgent else INTERVAL_S) - trio.current_time()
 
     async def _try_segment(self) -> bool:

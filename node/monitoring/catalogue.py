@@ -374,7 +374,6 @@ METRICS: Final = (
         "1 if the store encrypts the archive with one of this region's keys",
         lambda archive: archive.own_key is not None,
     ),
-    _of_archive("archive_strict", "1 if the archive is in strict mode", lambda archive: archive.strict),
     _of_archive("archive_index", "Log index up to which the archive reaches", lambda archive: archive.archived_index),
     _of_archive(
         "archive_lag_seconds",

@@ -1,7 +1,8 @@
 """Runs with a continuous archive, which end with the loss of every machine and a restore.
 
-The archive's store has outages, and the operator may replace the recovery key. The workload's model takes rotations for
-immediate, so in these runs only a separate client rotates on demand, in an account of its own.
+The archive's store has outages, one of which may last until the machines are lost, and the operator may replace the
+recovery key. The workload's model takes rotations for immediate, so in these runs only a separate client rotates on
+demand, in an account of its own. Every ciphertext that it was given must decrypt after the restore.
 """
 
 import random
@@ -39,7 +40,7 @@ from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.identity.recovery_key import AUTHENTICATION_BYTES, OpenRecoveryKey
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.entropy import SimEntropy
-from keycluster.simulations.region.environment.objects import ARCHIVE
+from keycluster.simulations.region.environment.objects import ARCHIVE, Outage
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import TOO_LATE, SimRegion
 from keycluster.simulations.region.workload import SimWorkload
@@ -47,7 +48,7 @@ from keycluster.simulations.workload.step_context import Caller
 
 CHECKER: Final = "archive"
 CHANCE: Final = 0.25
-STRICT_CHANCE: Final = 0.5
+LOST_IN_OUTAGE_CHANCE: Final = 0.5
 NEW_RECOVERY_KEY_CHANCE: Final = 0.3
 ACCOUNT: Final = "444444444444"
 CALL_S: Final = 5.0
@@ -60,8 +61,7 @@ ROWS_MAX: Final = 1_000_000
 
 
 def draw_archive(seed: int) -> ArchiveConfig | None:
-    rng = random.Random(f"archive/{seed}")
-    return ArchiveConfig(ARCHIVE, strict=rng.random() < STRICT_CHANCE) if rng.random() < CHANCE else None
+    return ArchiveConfig(ARCHIVE) if random.Random(f"archive/{seed}").random() < CHANCE else None
 
 
 class RecoveryKeys:
@@ -106,10 +106,9 @@ class RecoveryKeys:
 class ArchiveScenario:
     """The archive's faults, client and checks in one run. Findings go to the region's checks."""
 
-    def __init__(self, region: SimRegion, work: SimWorkload, config: ArchiveConfig, seed: str) -> None:
+    def __init__(self, region: SimRegion, work: SimWorkload, seed: str) -> None:
         self._region = region
         self._work = work
-        self._config = config
         self._rng = random.Random(f"{seed}/archive")
         self._keys = RecoveryKeys(region, seed)
         self._client: SimClient | None = None
@@ -163,11 +162,16 @@ class ArchiveScenario:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(region.archive_objects.have_outages)
                 nursery.start_soon(self.keep_using)
+        if self._rng.random() < LOST_IN_OUTAGE_CHANCE:
+            region.archive_objects.outage = self._rng.choice(list(Outage))
+            with trio.move_on_after(self._rng.uniform(*LOST_AFTER_S)):
+                await self.keep_using()
         view = region.view()
         archive = None if view is None else load_archive(view)
         for node in region.nodes.values():
             region.frozen.add(node.name)
             node.crash("all are lost")
+        region.archive_objects.outage = None
         machine = region.spare_machine()
         try:
             timelines = await find_timelines(region.archive_objects)
@@ -208,11 +212,11 @@ class ArchiveScenario:
                     found(f"the state restored at index {index} isn't the one that the region had")
 
     def _fault_of(self, whole: bytes, state: StateReader, keyring: Keyring) -> str | None:
-        """Only without strict mode may a ciphertext be lost, and only together with its whole key."""
+        """Returns the reason why the restored state can't decrypt a ciphertext, if it can't."""
         blob = parse_blob(whole)
         key = load_key(state, blob.key_id)
         if key is None:
-            return f"lacks key {blob.key_id}, which has encrypted" if self._config.strict else None
+            return f"lacks key {blob.key_id}, which has encrypted"
         material = key.backing_key(blob.backing_key_id)
         if material is None or not isinstance(blob, Blob):
             return f"lacks rotated material of key {key.key_id}, which has encrypted"
@@ -260,12 +264,12 @@ class ArchiveScenario:
                     key_id = self._rng.choice(self._key_ids)
                     await ask(wire.RotateKeyOnDemandRequest(key_id=key_id))
                 self._blobs.append((await ask(wire.EncryptRequest(key_id=key_id, plaintext=PLAINTEXT))).ciphertext_blob)
-                self._check_strict(KeyId(key_id))
+                self._check_archived(KeyId(key_id))
 
-    def _check_strict(self, key_id: KeyId) -> None:
+    def _check_archived(self, key_id: KeyId) -> None:
         view = self._region.view()
         key = None if view is None else load_key(view, key_id)
-        if self._config.strict and key is not None and key.backing_keys[0].index > self._stored_upto():
+        if key is not None and key.backing_keys[0].index > self._stored_upto():
             self._region.checks.found(CHECKER, f"the archive lacks key {key_id}, which has encrypted")
 
 

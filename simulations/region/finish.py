@@ -79,7 +79,7 @@ async def demand_liveness(
     drain_s = DELIVER_S_MAX if any(node.is_stopping for node in kept) else 0  # The object store may hang.
     with trio.move_on_after(LIVENESS_S_MAX + drain_s) as waiting:
         await region.until(lambda: all(_keeps_serving(node) or node.name in region.removed for node in kept))
-    withheld_s = GAP_S if _has_gap_in_strict_archive(region) else 0
+    withheld_s = GAP_S if _has_gap_in_archive(region) else 0
     if waiting.cancelled_caught:
         region.checks.found(LIVENESS, f"only {names(kept)} are left, and not all serve: {_state_of(region)}")
     elif not await _proved(prove, seconds=PROOF_S_MAX + PROOF_S_MAX_EACH * len(rest) + withheld_s):
@@ -110,11 +110,11 @@ def _keeps_serving(node: SimNode) -> bool:
     return node.serves and not node.is_stopping
 
 
-def _has_gap_in_strict_archive(region: SimRegion) -> bool:
+def _has_gap_in_archive(region: SimRegion) -> bool:
     """Whether a node lacks the entries that continue the archive. If it leads, new keys wait for a new chain."""
     view = region.view()
     archive = None if view is None else load_archive(view)
-    if archive is None or not archive.is_strict or archive.chain is None:
+    if archive is None or archive.chain is None:
         return False
     logs = (node.running.member.stores.log for node in region.up() if node.running is not None)
     return any(log.first_index > archive.chain.end + 1 for log in logs)

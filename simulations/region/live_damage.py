@@ -6,7 +6,7 @@ and writes the rows that the damage aims at. The run checks that (docs/internals
 - The other nodes keep running and encrypt, and a copy of the state that the node hands out is sound.
 - No session gets a permission that its session policy withholds, and no acknowledged write is hidden or lost.
 - After its daily verification, the node has either stopped or has sound files with the region's rows.
-- The strict archive restores every key that has encrypted.
+- The archive restores every key that has encrypted.
 """
 
 import json

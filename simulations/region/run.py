@@ -175,7 +175,7 @@ def _draw(spec: RunSpec) -> _RunPlan:
             wal_pages_large=rng.choice(WAL_PAGES),
             faults=(damage,),
             plan=draw_plan(spec.seed),
-            archive=ArchiveConfig(ARCHIVE, strict=True),
+            archive=ArchiveConfig(ARCHIVE),
             hsm_azs=(),
             processes=rng.choice(PROCESSES),
         )
@@ -358,7 +358,7 @@ class _Run:
 
     async def _begin_archive(self, region: SimRegion, work: SimWorkload) -> None:
         if self._drawn.archive is not None:
-            self._archive = ArchiveScenario(region, work, self._drawn.archive, f"{self._spec.seed}")
+            self._archive = ArchiveScenario(region, work, f"{self._spec.seed}")
             await self._archive.begin()
 
     async def _make_last_demands(

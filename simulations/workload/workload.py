@@ -117,7 +117,7 @@ class Workload:
         """Whether the client can create and use a key within `seconds`."""
         step = self.next_step(caller)
         deadline = trio.current_time() + seconds
-        for _ in range(2):  # Another client may disable a key while it waits for a strict archive.
+        for _ in range(2):  # Another client may disable a key while it waits for the archive.
             made = await step.ask(wire.CreateKeyRequest(description="proof of life"), seconds=seconds)
             if not isinstance(made, wire.CreateKeyResponse):
                 break

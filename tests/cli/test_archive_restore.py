@@ -42,7 +42,7 @@ def write_archive(folder: Path, *, wrong_digests=()) -> Written:
     """`wrong_digests` has the numbers of the keys whose segments get a wrong digest."""
 
     async def write():
-        async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive", strict=True)) as old:
+        async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive")) as old:
             async with operator_of(old) as client:
                 await client.set_recovery_key(**await trio.to_thread.run_sync(new_recovery_key, folder / "shares"))
                 view, keys = old.node("n0").member.consensus.view, []
@@ -271,7 +271,7 @@ def forked(tmp_path_factory):
     folder = tmp_path_factory.mktemp("forked")
 
     async def write():
-        async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive", strict=True)) as old:
+        async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive")) as old:
 
             def archive():
                 return load_archive(old.node("n0").member.consensus.view)

@@ -41,7 +41,7 @@ def nightly(**exposure):
             "",
         ),
         (nightly(keys=7, materials=8, oldest=NOW, approximate=True), "about 7 keys", ""),
-        (archived(), "archive: s3://b (strict)\narchived up to: index 7", ""),
+        (archived(), "archive: s3://b\narchived up to: index 7", ""),
         (archived(last_backup=NOW - 96 * HOUR_S), "waiting for the archive: 1,000 or more", ""),
         (archived(exposed_s=300), "1 key, 2 key materials, the oldest for 5 min", "has waited 5 min"),
         (archived(snapshot_hours=37), "(37 hours ago)", "last snapshot is 37 hours old"),

@@ -56,7 +56,7 @@ def _not_hardened(monkeypatch):
 @asynccontextmanager
 async def archived(folder, **options):
     """Yields a region with an archive, and the command that searches it."""
-    archive = ArchiveConfig(folder / "archive", strict=True)
+    archive = ArchiveConfig(folder / "archive")
     async with patient_region(folder, adjust=lambda config: replace(config, archive=archive), **options) as patient:
         await patient.run(f"recovery-key create --shares 1/1 --shares-to {folder}/shares")
         async with client_of(patient.region, "n0") as client:

@@ -21,12 +21,12 @@ def test_a_healthy_region_has_no_warning():
 
 
 def test_an_archive_takes_the_place_of_nightly_backups():
-    archive = ArchiveStatus(place="/a", strict=False, archived_index=9, last_snapshot=NOW - 1, waiting_keys=0)
+    archive = ArchiveStatus(place="/a", strict=True, archived_index=9, last_snapshot=NOW - 1, waiting_keys=0)
     exposure = BackupExposure(keys=1, materials=1, oldest=NOW - 1)
     page = render(
         status("n1", backups=BackupStatus(recovery_key="k", records_backups=True, archive=archive, exposure=exposure))
     )
-    assert all(text in page for text in ("1 key material, the oldest for", "Entry 9", "not strict", "HSMs"))
+    assert all(text in page for text in ("1 key material, the oldest for", "Entry 9", "HSMs"))
     assert "Last backup" not in page
 
 

@@ -74,16 +74,15 @@ async def run_until_lost(region: ArchivedRegion, load: DisasterLoad, moments: Ra
 
 
 @pytest.mark.timeout(300 * ROUNDS)
-@pytest.mark.parametrize("mode", ["strict", "default"])
-async def test_losing_every_machine_loses_at_most_the_last_seconds(minio: Minio, tmp_path: Path, mode: str) -> None:
-    """Strict mode loses no ciphertext, and the default mode only those of keys that were created just before.
+async def test_losing_every_machine_loses_at_most_the_last_seconds(minio: Minio, tmp_path: Path) -> None:
+    """No ciphertext is lost.
 
     Each round's restored region is the next round's region.
     """
     seed = int(os.environ.get("KEYCLUSTER_SEED") or Random().randrange(1 << 32))
     moments, load = Random(seed), DisasterLoad(Random(seed))
-    print(f"\n{mode} mode, KEYCLUSTER_SEED={seed}")
-    with ArchivedRegion(tmp_path / "region", PLACE, strict=mode == "strict") as region:
+    print(f"\nKEYCLUSTER_SEED={seed}")
+    with ArchivedRegion(tmp_path / "region", PLACE) as region:
         await region.found()
         for number in range(1, ROUNDS + 1):
             await region.grow("n2", "n3")
@@ -98,7 +97,7 @@ async def test_losing_every_machine_loses_at_most_the_last_seconds(minio: Minio,
                 flush=True,
             )
             assert lost.ciphertexts_of_restored_keys == 0
-            assert lost.ciphertexts_of_missing_keys == 0 or mode == "default"
+            assert lost.ciphertexts_of_missing_keys == 0
             assert max([*lost.key_ages, *lost.access_key_ages, *lost.revocation_ages], default=0) < EXPOSURE_S
     print("total:", ", ".join(f"{count:,} {name}" for name, count in load.counts.items()))
 
@@ -211,7 +210,7 @@ async def test_an_unusable_bucket_is_named_and_stops_only_rotations(
         "NoSuchBucket": (delete_bucket, lambda: minio.s3.create_bucket(Bucket=BUCKET)),
         "XMinioAdminBucketQuotaExceeded": (lambda: minio.set_quota(BUCKET, 1), lambda: minio.set_quota(BUCKET, 0)),
     }[reason]
-    with ArchivedRegion(tmp_path / "region", PLACE, strict=True) as region:
+    with ArchivedRegion(tmp_path / "region", PLACE) as region:
         await region.found()
         ciphertext = await archived_ciphertext(region)
         cause()

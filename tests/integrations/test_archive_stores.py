@@ -70,7 +70,7 @@ async def test_damage_and_a_wipe_and_then_a_restore(s3, bucket, tmp_path, monkey
         s3.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration=LOCK)
     for name in ("INTERVAL_S", "URGENT_INTERVAL_S"):
         monkeypatch.setattr(segment_writer, name, 0.005)
-    archive, place = ArchiveConfig(Bucket(bucket, "archive"), strict=True), f"s3://{bucket}"
+    archive, place = ArchiveConfig(Bucket(bucket, "archive")), f"s3://{bucket}"
 
     def adjust(config):
         return replace(config, archive=archive)

@@ -286,15 +286,16 @@ def test_any_value_in_any_place(place: str, value: object) -> None:
 
 def test_an_archive_has_defaults_and_survives_rewriting() -> None:
     assert parse(GOOD).archive is None
-    assert parse(f"{GOOD}\n[archive]\nobjects = '../archive'").archive == ArchiveConfig(Path("/etc/archive"), False, 14)
-    config = parse(f"{GOOD}\n[archive]\nobjects = 's3://kms/a'\nstrict = true\nkeep_days = {KEEP_DAYS_MAX}")
-    assert parse(write_config(config)).archive == ArchiveConfig(Bucket("kms", "a"), True, KEEP_DAYS_MAX)
+    assert parse(f"{GOOD}\n[archive]\nobjects = '../archive'").archive == ArchiveConfig(Path("/etc/archive"), 14)
+    config = parse(f"{GOOD}\n[archive]\nobjects = 's3://kms/a'\nstrict = false\nkeep_days = {KEEP_DAYS_MAX}")
+    assert parse(write_config(config)).archive == ArchiveConfig(Bucket("kms", "a"), KEEP_DAYS_MAX)
+    assert "strict" not in write_config(config), "it is only accepted, because `setup` wrote it up to 0.6.0"
 
 
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ("strict = true", "missing required field `objects`"),
+        ("keep_days = 1", "missing required field `objects`"),
         ("objects = '/var/lib/keycluster/archive'", "outside the data directory"),
         ("objects = '/srv/a'\nkeep_days = 0", "archive.keep_days: must be 1 to"),
         (f"objects = '/srv/a'\nkeep_days = {KEEP_DAYS_MAX + 1}", "archive.keep_days: must be 1 to"),

@@ -156,7 +156,7 @@ def test_one_command_restores_a_region_with_its_settings(machine: SetupMachine, 
         create = [word for word in machine.create if word != "--no-bucket"]
         machine.run(*create, "--bucket", "s3://kms", "--proxy", "192.0.2.1")
         text = machine.config.read_text()
-        machine.config.write_text(text.replace("strict = false", "strict = true").replace("days = 14", "days = 90"))
+        machine.config.write_text(text.replace("days = 14", "days = 90"))
         with machine.serving(variables):
             wait_for(lambda: "recording the shared settings" in machine.directory.with_suffix(".log").read_text())
             key = machine.run("key", "create").strip()
@@ -173,7 +173,7 @@ def test_one_command_restores_a_region_with_its_settings(machine: SetupMachine, 
             other.check_region()
             assert other.run("data", "decrypt", given=ciphertext) == "kept"
     lost, restored = load_config(machine.config), load_config(other.config)
-    assert (restored.archive.strict, restored.archive.keep_days) == (True, 90)
+    assert restored.archive.keep_days == 90
     assert (restored.audit, restored.archive, restored.balancing) == (lost.audit, lost.archive, lost.balancing)
 
 

@@ -76,11 +76,9 @@ def test_everyday_commands(site: Site) -> None:
 def test_restore(site: Site) -> None:
     """The newest keys, material, revocations and settings survive the loss of all machines."""
     desk = site.desk
-    site.on_nodes(
-        f"sed -i 's/strict = false/strict = true/; s/days = 14/days = 90/' {CONFIG}; systemctl restart keycluster"
-    )
+    site.on_nodes(f"sed -i 's/days = 14/days = 90/' {CONFIG}; systemctl restart keycluster")
     # A node that becomes the leader makes its settings the region's at its archiver's next step, within 5 s.
-    wait_for(lambda: "s3://kms/archive (strict)" in desk.run("keycluster status || true"))
+    wait_for(lambda: "s3://kms/archive" in (shown := desk.run("keycluster status || true")) and "differ" not in shown)
     key = desk.run("keycluster key create").strip()
     site.make_keys(20)
     desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
@@ -92,7 +90,7 @@ def test_restore(site: Site) -> None:
     site.check_application()
     assert desk.run("keycluster data decrypt --in rotated.b64") == "rotated\n"
     assert site.is_refused("payments.json")
-    assert "s3://kms/archive (strict)" in desk.run("keycluster status")
+    assert "archive: s3://kms/archive" in desk.run("keycluster status")
     site.on_nodes(f"grep 'keep_days = 90' {CONFIG}")
     assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 2
 

@@ -54,12 +54,12 @@ class ArchiveRecord(Record, frozen=True):
     """The settings and the progress of the region's archive. A region without this row has no archive."""
 
     place: str
-    is_strict: bool
+    is_strict: bool  # Whether new keys wait. Only a leader of release 0.6.0 or earlier stores False.
     keep_days: int
     timeline: str  # Empty after a recovery, until the leader has chosen a new one.
     epoch: LogIndex  # The entry that last discarded the chain. A snapshot that was begun earlier doesn't count.
     released: LogIndex  # Material up to this index is archived, or an operator has released it.
-    strict_since: LogIndex = LogIndex(0)  # Strict mode doesn't stop material that was in use before.
+    strict_since: LogIndex = LogIndex(0)  # Material that was in use before this entry doesn't wait.
     chain: ArchiveChain | None = None
     time: ClusterTime = ClusterTime(0)  # When the chain last grew.
     prunes_from: RunningTime = RunningTime(0)  # Nothing is pruned before, because `keep_days` was lowered.
@@ -70,7 +70,7 @@ class ArchiveRecord(Record, frozen=True):
         return self.epoch if self.chain is None else self.chain.end
 
     def withholds(self, index: LogIndex) -> bool:
-        """Whether strict mode forbids the use of material that the entry at `index` created."""
+        """Whether the material that the entry at `index` created must still wait for the archive."""
         return self.is_strict and index > max(self.released, self.strict_since)
 
 

@@ -55,6 +55,7 @@ class ArchiveStatus(Shape, frozen=True, kw_only=True):
     timeline: str | None = None
     """The path of the region's own objects below `place`."""
     strict: bool
+    """Whether new keys wait for the archive. Only a leader of release 0.6.0 or earlier can turn that off."""
     archived_index: int | None = None
     """The log index up to which the region can be restored. Absent until the archive has a snapshot."""
     archived_at: UnixSeconds | None = None

@@ -8,7 +8,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import Output
 
 RELEASE_DESCRIPTION: Final = (
-    "Finishes the rotations that wait for the archive and, in strict mode, lets the new keys be used. Until the "
+    "Lets the new keys that wait for the archive be used, and finishes the rotations that wait for it. Until the "
     "archive catches up, losing the region loses that material and its data. Later material waits again."
 )
 STOP_DESCRIPTION: Final = (
@@ -35,7 +35,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _release(options: argparse.Namespace, output: Output) -> None:
     response = with_client(options, lambda client: client.release_key_material(timeout=options.timeout))
     lines = [
-        "the waiting key material is released: rotations finish within a few seconds",
+        "the waiting key material is released: new keys work, and rotations finish within a few seconds",
         "the archive still lacks it: run `keycluster backup create` now",
     ]
     output.result(response, lines=lines)

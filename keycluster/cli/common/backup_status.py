@@ -68,7 +68,7 @@ def backup_lines(status: "NodeStatusResponse") -> list[str]:
 
 
 def _archive_lines(status: "NodeStatusResponse", archive: "ArchiveStatus") -> list[str]:
-    lines = [f"archive: {printable(archive.place)} ({'strict' if archive.strict else 'not strict'})"]
+    lines = [f"archive: {printable(archive.place)}"]
     if archive.own_key is not None:
         lines.append("archived up to: nothing that could be read without this region")
     elif archive.archived_index is None or archive.archived_at is None or archive.last_snapshot is None:

@@ -44,7 +44,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     store: str = ""
     """The id of the key's custom key store, or empty if its material is in the region."""
     is_released: bool = False
-    """Whether a strict archive is known not to withhold the key's current material."""
+    """Whether the archive is known not to withhold the key's current material."""
     _current: BlobKey | None = None  # The backing key that encrypts. Set once every node has it.
     _blob_keys: dict[bytes, BlobKey] = {}
     _store_header: bytes = b""

@@ -94,11 +94,11 @@ def test_no_deferrable_command_revokes_access():
     assert {one.restore for one in writes} == {AfterRestore(Effect.GRANTS, has_steps=False)}
 
 
-def test_a_busy_region_writes_one_segment_a_second():
+def test_a_busy_region_writes_one_segment_a_second_unless_keys_change():
     async def body(scene):
         before, began = len(scene.names("changes")), trio.current_time()
         while trio.current_time() < began + 5:
-            await scene.create_key()
+            await scene.client.iam.create_user(user_name=f"u{trio.current_time():.3f}")
             await trio.sleep(0.05)
         assert 4 <= len(scene.names("changes")) - before <= 7
 
@@ -334,8 +334,8 @@ def test_the_archive_ends_only_on_request():
         (node,) = scene.region.up()
         with pytest.raises(ConflictException, match="would start the archive again"):
             await scene.client.stop_archive()
+        key_id = await scene.caught_up()
         await scene.restart(node, archive=None)
-        key_id = await scene.create_key()
         before = await scene.material_in_use(key_id)
         await scene.client.rotate_key_on_demand(key_id=key_id)
         await trio.sleep(10)

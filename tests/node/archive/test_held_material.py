@@ -10,8 +10,9 @@ import trio
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.archive import ConfigureArchive, load_archive
 from keycluster.cluster.versions import KNOWN, Versions
+from keycluster.node.archive import archiver
 from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.region import RegionShape
@@ -22,9 +23,8 @@ pytestmark = pytest.mark.slow
 ALONE = RegionShape(voters=1)
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("way_out", ["the store returns", "the operator releases it"])
-def test_a_rotation_waits_and_the_key_keeps_working(strict, way_out):
+def test_a_rotation_waits_and_the_key_keeps_working(way_out):
     async def body(scene):
         client, key_id = scene.client, await scene.caught_up()
         old = await scene.material_in_use(key_id)
@@ -47,7 +47,7 @@ def test_a_rotation_waits_and_the_key_keeps_working(strict, way_out):
         (rotation,) = (await client.list_key_rotations(key_id=key_id)).rotations
         assert await scene.material_in_use(key_id) == rotation.key_material_id != old
 
-    play(body, strict=strict, processes=2)
+    play(body, processes=2)
 
 
 def test_automatic_rotations_wait_without_piling_up():
@@ -84,7 +84,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("operation", KINDS)
-def test_strict_mode_withholds_a_new_key_until_it_is_archived(operation):
+def test_a_new_key_is_withheld_until_it_is_archived(operation):
     fields, use = KINDS[operation]
 
     async def body(scene):
@@ -94,41 +94,59 @@ def test_strict_mode_withholds_a_new_key_until_it_is_archived(operation):
         scene.store.outage = Outage.REFUSES
         new = await scene.create_key(**fields)
         await scene.client.describe_key(key_id=new)
-        await assert_refused(use(scene.client, new), "until the region has archived it")
+        await assert_refused(use(scene.client, new), "the archive's store is unreachable")
         await use(scene.client, old)
         scene.store.outage = None
         await use(scene.client, new)
 
-    play(body, strict=True, processes=2, shape=ALONE)
+    play(body, processes=2, shape=ALONE)
 
 
-def test_strict_mode_withholds_the_destination_of_a_re_encryption():
+def test_the_destination_of_a_re_encryption_is_withheld():
     async def body(scene):
         blob = (await scene.client.encrypt(key_id=await scene.create_key(), plaintext=b"x")).ciphertext_blob
         scene.store.outage = Outage.REFUSES
         move = partial(scene.client.re_encrypt, ciphertext_blob=blob, destination_key_id=await scene.create_key())
-        await assert_refused(move(timeout=5), "until the region has archived it")
+        await assert_refused(move(timeout=5), "`keycluster region archive release`")
         await scene.client.release_key_material()
         await move()
-
-    play(body, strict=True, shape=ALONE)
-
-
-def test_keys_in_use_stay_usable_when_strict_mode_begins_during_an_outage():
-    async def body(scene):
-        (node,) = scene.region.up()
-        scene.store.outage = Outage.REFUSES
-        key_id = await scene.create_key()
-        await scene.material_in_use(key_id)
-        await scene.restart(node, archive=replace(node.config.archive, strict=True))
-        await soon(lambda: scene.archive.is_strict)
-        await scene.material_in_use(key_id)
 
     play(body, shape=ALONE)
 
 
+def test_a_new_key_says_that_it_waits_for_a_recovery_key():
+    async def body(scene):
+        await soon(lambda: scene.archive)
+        use = partial(scene.client.encrypt, key_id=await scene.create_key(), plaintext=b"x", timeout=5)
+        await assert_refused(use(), "`keycluster recovery-key create`")
+        await scene.keys.replace()
+        await use()
+
+    play(body, has_recovery_key=False, shape=ALONE)
+
+
+def test_an_upgrade_during_an_outage_withholds_only_later_keys(monkeypatch):
+    """Up to release 0.6.0, a leader stored by default that new keys don't wait."""
+
+    async def body(scene):
+        (node,) = scene.region.up()
+        assert not scene.archive.is_strict
+        scene.store.outage = Outage.REFUSES
+        in_use = await scene.create_key()
+        await scene.material_in_use(in_use)
+        monkeypatch.undo()
+        await scene.restart(node)
+        await soon(lambda: scene.archive.is_strict)
+        await scene.material_in_use(in_use)
+        await assert_refused(scene.client.encrypt(key_id=await scene.create_key(), plaintext=b"x"), "archive")
+
+    monkeypatch.setattr(archiver, "ConfigureArchive", lambda **given: ConfigureArchive(**given | {"is_strict": False}))
+    monkeypatch.setattr(archiver.Archiver, "_needs_configuration", lambda self: self.destination.archive() is None)
+    play(body, shape=ALONE)
+
+
 @pytest.mark.parametrize("release", [THIS_RELEASE, replace(THIS_RELEASE, versions=Versions(1, 4))], ids=["new", "old"])
-def test_neither_an_upgrade_nor_a_hidden_row_ends_strict_mode(release):
+def test_neither_an_upgrade_nor_a_hidden_row_ends_the_wait(release):
     async def body(scene):
         [node] = scene.region.up()
         node.release = THIS_RELEASE
@@ -141,4 +159,4 @@ def test_neither_an_upgrade_nor_a_hidden_row_ends_strict_mode(release):
         with pytest.raises(InvariantBroken, match="Damaged store"):
             load_archive(damaged)
 
-    play(body, strict=True, shape=ALONE, release=release)
+    play(body, shape=ALONE, release=release)

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager
-async def archiving(folder, name, *, strict=False):
-    archive = ArchiveConfig(folder / "archive", strict)
+async def archiving(folder, name):
+    archive = ArchiveConfig(folder / "archive")
     async with running_region(folder / name, name, archive=archive) as region, operator_of(region) as client:
         key = RECOVERY_KEY.for_nodes
         await client.set_recovery_key(public_key=key.public_key, authentication_key=key.authentication_key)
@@ -64,7 +64,7 @@ async def test_a_multi_region_rotation_waits_for_both_archives(tmp_path, failing
 
 
 async def test_imported_material_waits_but_its_renewal_does_not(tmp_path):
-    async with archiving(tmp_path, EAST, strict=True) as (region, client):
+    async with archiving(tmp_path, EAST) as (region, client):
         key_id = (await client.create_key(origin="EXTERNAL")).key_metadata.key_id
         first = await import_material(client, key_id, b"1" * 32)
         await until(lambda: region.node("n0").archiver.condition().lag_s == 0)

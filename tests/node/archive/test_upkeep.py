@@ -142,7 +142,7 @@ def test_a_lower_retention_applies_after_a_day():
     play(body, keep_days=90, shape=ALONE)
 
 
-def test_strict_mode_releases_no_key_into_an_emptied_store(monkeypatch):
+def test_no_key_is_released_into_an_emptied_store(monkeypatch):
     monkeypatch.setattr(archiver, "CHECK_EVERY_S", 300)
 
     async def body(scene):
@@ -154,7 +154,7 @@ def test_strict_mode_releases_no_key_into_an_emptied_store(monkeypatch):
             assert load_key(replay.view, key_id) is not None
         expect_error(scene, "begins again")
 
-    play(body, strict=True, shape=ALONE)
+    play(body, shape=ALONE)
 
 
 def test_a_damaged_segment_is_noticed_and_replaced():
@@ -279,7 +279,7 @@ def test_nothing_that_the_regions_own_key_encrypts_counts_as_backed_up():
         backups = await backups_with(None)
         assert (backups.is_archived, backups.exposure.keys, len(scene.names("snapshots"))) == (True, 0, 2)
 
-    play(body, shape=ALONE, strict=True)
+    play(body, shape=ALONE)
 
 
 @pytest.mark.parametrize("slip", ["encryption", "decay"])

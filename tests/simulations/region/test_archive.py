@@ -1,5 +1,7 @@
 """Runs with an archive end with a restore that equals the lost state, and the checks notice a missing rule."""
 
+import re
+
 import pytest
 
 from keycluster.cluster.schema.region.archive import ArchiveRecord
@@ -29,8 +31,8 @@ def test_the_restored_state_is_the_lost_one(seed):
     assert findings(seed) == []
 
 
-def test_a_strict_mode_that_withholds_nothing_is_found(monkeypatch):
-    monkeypatch.setattr(archive, "STRICT_CHANCE", 1)
+def test_a_ciphertext_that_is_lost_with_the_site_during_an_outage_is_found(monkeypatch):
+    monkeypatch.setattr(archive, "LOST_IN_OUTAGE_CHANCE", 1)
     monkeypatch.setattr(ArchiveRecord, "withholds", lambda *_: False)
-    spec = RunSpec(Simulator.REGION, 3, 2 * SECOND, nodes=1, clients=1, faults=())
-    assert any("which has encrypted" in failure.message for failure in run.run(spec).failures)
+    spec = RunSpec(Simulator.REGION, 7, 2 * SECOND, nodes=1, clients=1, faults=())
+    assert any(re.match(r"the state restored .* lacks key", failure.message) for failure in run.run(spec).failures)

@@ -63,8 +63,8 @@ def test_write_is_tried_only_after_a_stopping_node_has_restarted() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("strict", "has_gap"), [(True, True), (True, False), (False, True)])
-def test_write_gets_more_time_only_if_a_strict_archive_has_a_gap(strict: bool, has_gap: bool) -> None:
+@pytest.mark.parametrize("has_gap", [True, False])
+def test_write_gets_more_time_only_if_the_archive_has_a_gap(has_gap: bool) -> None:
     async def body(scene) -> None:
         async def prove() -> bool:
             await trio.sleep(finish.PROOF_S_MAX + 1)
@@ -78,10 +78,10 @@ def test_write_gets_more_time_only_if_a_strict_archive_has_a_gap(strict: bool, h
                 await scene.client.update_key_description(key_id=key_id, description=str(number))
         await _demand_liveness_of_all(scene.region, prove)
         failures = scene.region.checks.failures
-        assert ["no write returns" in failure.message for failure in failures] == ([] if strict and has_gap else [True])
+        assert ["no write returns" in failure.message for failure in failures] == ([] if has_gap else [True])
         failures.clear()
 
-    play(body, strict=strict)
+    play(body)
 
 
 def _is_gone(region: SimRegion, name: NodeId) -> bool:

@@ -140,7 +140,7 @@ class Scene:
             assert hash_of_state(replay.view) == expected
 
 
-def play(body, *, strict=False, keep_days=14, has_recovery_key=True, **options):
+def play(body, *, keep_days=14, has_recovery_key=True, **options):
     """Runs `body` with a `Scene`, once the archive has its first snapshot. `region.checks` must find nothing."""
 
     async def main(region):
@@ -157,7 +157,7 @@ def play(body, *, strict=False, keep_days=14, has_recovery_key=True, **options):
         assert finished
         assert region.checks.failures == []
 
-    in_region(main, archive=ArchiveConfig(ARCHIVE, strict, keep_days), **options)
+    in_region(main, archive=ArchiveConfig(ARCHIVE, keep_days=keep_days), **options)
 
 
 async def assert_refused(call, text):

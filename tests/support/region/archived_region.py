@@ -23,13 +23,13 @@ FIRST = "n1"
 class ArchivedRegion(Machines):
     """Its nodes have one process each, and get the bucket's credentials from the test's environment."""
 
-    def __init__(self, folder: Path, place: str | None, *, strict: bool = False, settings: str = "") -> None:
+    def __init__(self, folder: Path, place: str | None, *, settings: str = "") -> None:
         """If `place` is None, the region has no archive. `settings` has further sections of `node.toml`."""
         super().__init__(folder)
         folder.mkdir(exist_ok=True)
         self.place = place
         self.shares = ("--shares-file", "shares/share-1.txt")
-        self._settings = "" if place is None else f'[archive]\nobjects = "{place}"\nstrict = {str(strict).lower()}\n'
+        self._settings = "" if place is None else f'[archive]\nobjects = "{place}"\n'
         self._settings += settings
 
     def __enter__(self):

@@ -29,7 +29,6 @@ _COMMENTS: Final = {
     "timing": "The same on all nodes, or they refuse to connect.",
     "audit": "The audit trail. A restore needs it. A bucket's credentials are in the file `environment`.",
     "archive": "The continuous backup, encrypted to the recovery key. The same on all nodes.",
-    "archive.strict": "If true, a new key can be used only once it is archived.",
     "archive.keep_days": "Every point in time stays restorable for this long.",
 }
 

@@ -296,7 +296,7 @@ def _chosen_settings(options: argparse.Namespace) -> dict[str, Any]:
         aws |= {"certificate": str(options.certificate.absolute()), "private_key": str(options.private_key.absolute())}
     tables: dict[str, Any] = {name: {"objects": url} for name, url in _stores(options).items()}
     if "archive" in tables and not options.join and not options.restore:
-        tables["archive"] |= {"strict": False, "keep_days": ARCHIVE_DAYS_DEFAULT}
+        tables["archive"]["keep_days"] = ARCHIVE_DAYS_DEFAULT
     return {"aws": aws} | tables
 
 
