@@ -87,16 +87,14 @@ def test_ceph(shell):
             with client(files(directory), port) as kmip, pytest.raises(KmipOperationFailure, match=reason):
                 kmip.rekey(uids["photos-1"])
 
-        # The page's two warnings, with a certificate that it tells the reader not to issue.
+        # Even a certificate that permits everything neither moves a name nor stops Ceph with Revoke.
         shell.run("source kmip.env; keycluster hsm kmip-cert issue ceph/unlimited --out unlimited $officer")
         with client(files("unlimited"), port) as kmip:
             kmip.revoke(enums.RevocationReasonCode.KEY_COMPROMISE, uids["photos-1"], compromise_occurrence_date=1)
-            kmip.rekey(uids["photos-2"])
+            with pytest.raises(KmipOperationFailure, match="pinned"):
+                kmip.rekey(uids["photos-2"])
         assert shell.run(read.format("photo.txt")) == "a photo\n"
-        shell.run(read.format("new.txt") + " > wrong.txt")
-        wrong = (shell.directory / "wrong.txt").read_bytes()
-        assert len(wrong) == len("a photo\n")
-        assert wrong != b"a photo\n"
+        assert shell.run(read.format("new.txt")) == "a photo\n"
 
         assert "download failed" in shell.run(revoke, status=1)
         log = shell.run("source kmip.env; keycluster hsm log hsm1 $officer")

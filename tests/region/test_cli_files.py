@@ -115,7 +115,7 @@ OTHERS = {
         "console --tls-certificate", "console --tls-key", "console --oidc-ca",
     },
     "a directory of PEM files that OpenSSL reads (tests/node/hsm/kmip/test_key_commands.py)": {
-        "hsm kmip-key create --client", "hsm kmip-key list --client",
+        "hsm kmip-key create --client", "hsm kmip-key pin --client", "hsm kmip-key list --client",
     },
     "paths that are only printed": {"config haproxy --ca-path", "config prometheus --ca-path"},
     "files of setup (tests/region/test_setup_guards.py, test_root_trust.py)": {

@@ -14,6 +14,7 @@ from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.hsm.kmip_connection import KmipConnection, connect
 from keycluster.node.hsm.kmip.attributes import Name, attribute, read_attribute, write_attribute
 from keycluster.node.hsm.kmip.fields import Fields, needed, value_of
+from keycluster.node.hsm.kmip.pinned_names import PIN
 from keycluster.node.hsm.kmip.spec import (
     Algorithm,
     KeyPairAlgorithm,
@@ -30,7 +31,7 @@ from keycluster.node.hsm.kmip.ttlv import Item, Kind, date, enumeration, integer
 NAME_CHARS_MAX: Final = 255
 PAGE_ITEMS: Final = 4_000
 """The number of identifiers in one Locate response. They take 48 bytes each, and a message may have 256 KiB."""
-LISTED: Final = (Name.NAME, Name.OBJECT_TYPE, Name.STATE, Name.ALGORITHM, Name.LENGTH, Name.INITIAL_DATE)
+LISTED: Final = (Name.NAME, Name.OBJECT_TYPE, Name.STATE, Name.ALGORITHM, Name.LENGTH, Name.INITIAL_DATE, PIN.name)
 _ALGORITHMS: Final = {each.value: each.name.replace("_", "-") for each in (*Algorithm, *KeyPairAlgorithm)}
 _TYPES: Final = {each.value: each.name.lower().replace("_", "-") for each in ObjectType}
 _STATES: Final = {each.value: each.name.lower().replace("_", "-") for each in State}
@@ -44,13 +45,12 @@ class _Listed(NamedTuple):
     bits: int | None
     state: str | None
     created_s: int | None
+    is_pinned: bool
 
 
 def create_key(options: argparse.Namespace, output: Output) -> None:
     name, bits = str(options.name), int(options.bits)
-    if not (0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
-        raise CommandFailed(f"a key's name must have 1 to {NAME_CHARS_MAX} printable characters")
-    named = _attribute(Name.NAME, structure(VALUE, text(Tag.NAME_VALUE, name), enumeration(Tag.NAME_TYPE, TEXT_NAME)))
+    named = _name_attribute(name)
     with connect(options.address, options.client) as member:
         if _locate(member, StorageStatus.DESTROYED, named):
             hint = "choose another name: a system that stores only the name would decrypt old data with the new key"
@@ -58,6 +58,7 @@ def create_key(options: argparse.Namespace, output: Output) -> None:
         template = structure(
             Tag.TEMPLATE_ATTRIBUTE,
             named,
+            write_attribute(PIN),
             _attribute(Name.ALGORITHM, enumeration(VALUE, Algorithm.AES)),
             _attribute(Name.LENGTH, integer(VALUE, bits)),
             _attribute(Name.USAGE_MASK, integer(VALUE, UsageMask.ENCRYPT | UsageMask.DECRYPT)),
@@ -72,6 +73,21 @@ def create_key(options: argparse.Namespace, output: Output) -> None:
     output.result({"Name": name, "Id": uid, "Algorithm": Algorithm.AES.name, "Bits": bits}, lines=[printable(uid)])
 
 
+def pin_key(options: argparse.Namespace, output: Output) -> None:
+    name = str(options.name)
+    named = _name_attribute(name)
+    with connect(options.address, options.client) as member:
+        uids = _locate(member, StorageStatus.ONLINE, named) or _locate(member, StorageStatus.DESTROYED, named)[:1]
+        if not uids:
+            raise CommandFailed(f"no key has the name {name}", hint="see `keycluster hsm kmip-key list`")
+        if len(uids) > 1:
+            raise CommandFailed(f"{', '.join(uids)} all have the name {name}", hint="rename the wrong ones first")
+        [uid] = uids
+        if not _describe(member, uid).is_pinned:
+            member.call(Operation.ADD_ATTRIBUTE, text(Tag.UNIQUE_IDENTIFIER, uid), write_attribute(PIN))
+    output.result({"Name": name, "Id": uid}, lines=[printable(uid)])
+
+
 def list_keys(options: argparse.Namespace, output: Output) -> None:
     with connect(options.address, options.client) as member:
         objects = [_describe(member, uid) for uid in _locate(member, StorageStatus.ONLINE | StorageStatus.DESTROYED)]
@@ -82,16 +98,23 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
             each.kind or "-",
             "-".join(str(part) for part in (each.algorithm, each.bits) if part) or "-",
             each.state or "-",
+            "yes" if each.is_pinned else "no",
             when(each.created_s),
         ]
         for each in objects
     ]
-    fields = ("Id", "Names", "Type", "Algorithm", "Bits", "State", "Created")
+    fields = ("Id", "Names", "Type", "Algorithm", "Bits", "State", "Created", "IsPinned")
     value = {"Objects": [dict(zip(fields, each, strict=True)) for each in objects]}
-    output.table(["NAME", "ID", "TYPE", "ALGORITHM", "STATE", "CREATED"], rows, value=value)
+    output.table(["NAME", "ID", "TYPE", "ALGORITHM", "STATE", "PINNED", "CREATED"], rows, value=value)
     for name, count in Counter(name for each in objects for name in set(each.names)).items():
         if count > 1:
             warn(f"{count} objects have the name {name}: a client that stores only the name may use the wrong one")
+
+
+def _name_attribute(name: str) -> Item:
+    if not (0 < len(name) <= NAME_CHARS_MAX and name.isprintable()):
+        raise CommandFailed(f"a key's name must have 1 to {NAME_CHARS_MAX} printable characters")
+    return _attribute(Name.NAME, structure(VALUE, text(Tag.NAME_VALUE, name), enumeration(Tag.NAME_TYPE, TEXT_NAME)))
 
 
 def _attribute(name: str, value: Item) -> Item:
@@ -113,8 +136,8 @@ def _locate(member: KmipConnection, storage: StorageStatus, *attributes: Item) -
 def _describe(member: KmipConnection, uid: str) -> _Listed:
     wanted = (text(Tag.ATTRIBUTE_NAME, name) for name in LISTED)
     response = member.call(Operation.GET_ATTRIBUTES, text(Tag.UNIQUE_IDENTIFIER, uid), *wanted)
-    names, numbers = [], {}
-    for each in map(read_attribute, response.all(Tag.ATTRIBUTE)):
+    attributes, names, numbers = list(map(read_attribute, response.all(Tag.ATTRIBUTE))), [], {}
+    for each in attributes:
         value = needed(each.value, VALUE)
         if each.name == Name.NAME:
             names.append(needed(Fields(value).text(Tag.NAME_VALUE), Tag.NAME_VALUE))
@@ -132,4 +155,5 @@ def _describe(member: KmipConnection, uid: str) -> _Listed:
         bits=numbers.get(Name.LENGTH),
         state=word(Name.STATE, _STATES),
         created_s=numbers.get(Name.INITIAL_DATE),
+        is_pinned=any(each.name == PIN.name for each in attributes),
     )

@@ -9,6 +9,7 @@ that key, but `Get` never returns its secret value.
     spec          tags and enumerations
     messages      requests and responses
     attributes    attribute types, and rules for changing them
+    pinned_names  names that never leave their key
     objects       managed objects and their states
     life          Create, Register and state changes; `key_pairs` and `rekey` also create keys
     ciphers       Encrypt and Decrypt with AES

@@ -9,6 +9,7 @@ from keycluster.node.hsm.kmip.attributes import Attribute, Name, at_creation, fi
 from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
 from keycluster.node.hsm.kmip.objects import TAGS, ManagedObject, implied_attributes, key_item, marks, with_inherent
+from keycluster.node.hsm.kmip.pinned_names import is_pinned
 from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import (
     COMPROMISES,
@@ -146,7 +147,7 @@ async def failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribu
 async def check_names(call: Call, attributes: tuple[Attribute, ...], if_taken: ResultReason) -> None:
     """Raises `KmipRefusal` if a Name in `attributes` is already used by another object of the same owner.
 
-    Destroyed objects don't count.
+    Destroyed objects count only if their names are pinned.
     """
     if await namesakes(call, attributes):
         raise KmipRefusal(if_taken, "another object has this name")
@@ -158,7 +159,9 @@ async def namesakes(call: Call, attributes: tuple[Attribute, ...]) -> list[Manag
         for named in attributes
         if named.name == Name.NAME
         async for other in call.keeper.search(call.client.owner, (named,), even_withheld=True)
-        if other.uid != call.uid and other.sealed and set(marks((named,))) <= set(marks(other.attributes))
+        if other.uid != call.uid
+        and (other.sealed or is_pinned(other.attributes))
+        and set(marks((named,))) <= set(marks(other.attributes))
     ]
 
 

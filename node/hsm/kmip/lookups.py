@@ -22,6 +22,7 @@ from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, value_of
 from keycluster.node.hsm.kmip.life import check_names
 from keycluster.node.hsm.kmip.objects import ManagedObject, in_format
+from keycluster.node.hsm.kmip.pinned_names import check_names_stay
 from keycluster.node.hsm.kmip.public_keys import converted_public_key
 from keycluster.node.hsm.kmip.required import completed
 from keycluster.node.hsm.kmip.spec import ObjectType, ResultReason, StorageStatus, Tag
@@ -196,6 +197,7 @@ async def delete_attribute(call: Call, fields: Fields) -> Payload:
 
 
 async def _store(call: Call, kept: ManagedObject, attributes: tuple[Attribute, ...], new: Attribute | None) -> None:
+    check_names_stay(kept.attributes, attributes)
     if new is not None:
         await check_names(call, (new,), ResultReason.ILLEGAL_OPERATION)
     await call.keeper.store(kept.changed(attributes, call.now_s))

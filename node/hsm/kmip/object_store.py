@@ -22,6 +22,7 @@ from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.host import KmipHost
 from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject, Sealed, marks
+from keycluster.node.hsm.kmip.pinned_names import is_pinned
 from keycluster.node.hsm.kmip.public_keys import public_key_item
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects, VersionStep, all_marks
 from keycluster.node.hsm.kmip.spec import ObjectType, ResultReason
@@ -149,13 +150,14 @@ class ManagedObjectStore:
     async def make_room(self, owner: str, count: int = 1) -> None:
         """Ensures that the owner can store `count` more KMIP objects without exceeding its limit.
 
-        If necessary, purges the metadata of destroyed objects. Raises `KmipRefusal` if that frees too little.
+        If necessary, purges the metadata of destroyed objects whose names aren't pinned. Raises `KmipRefusal` if that
+        frees too little.
         """
         excess = len(await self._shared.find(owner)) + count - OBJECTS_MAX
         if excess <= 0:
             return
         async for kept in self.search(owner):
-            if not kept.sealed:
+            if not kept.sealed and not is_pinned(kept.attributes):
                 await self._shared.forget(kept)
                 count, excess = count - 1, excess - 1
                 if not count or not excess:

@@ -23,6 +23,7 @@ from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, value_of
 from keycluster.node.hsm.kmip.life import generate_key, namesakes, read_template, with_dates
 from keycluster.node.hsm.kmip.objects import ManagedObject, with_inherent
+from keycluster.node.hsm.kmip.pinned_names import check_names_stay
 from keycluster.node.hsm.kmip.required import completed
 from keycluster.node.hsm.kmip.spec import LinkType, ObjectType, ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import Kind, date
@@ -41,6 +42,7 @@ async def rekey(call: Call, fields: Fields) -> Payload:
         old = call.keeper.load(call.client.owner, uid)
         _check(old, given)
         remaining = tuple(each for each in old.attributes if each.name != Name.NAME)
+        check_names_stay(old.attributes, remaining)
         inherited = _inherited(await completed(call.keeper, old, [Name.LENGTH]), now_s=call.now_s, offset_s=offset_s)
         new = await _replacement(call, old, overridden(inherited, given))
         attributes = with_link(remaining, LinkType.REPLACEMENT, new.uid)

@@ -13,10 +13,21 @@ from keycluster.cli.hsm import kmip_connection, kmip_keys
 from keycluster.cli.main import main
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
-from keycluster.node.hsm.kmip import life
-from keycluster.node.hsm.kmip.ttlv import ITEMS_MAX, MESSAGE_BYTES_MAX
+from keycluster.node.hsm.kmip import life, object_store
+from keycluster.node.hsm.kmip.pinned_names import PIN
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, Tag
+from keycluster.node.hsm.kmip.ttlv import ITEMS_MAX, MESSAGE_BYTES_MAX, enumeration, structure, text
 from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
-from tests.support.node.hsm.kmip.kmip_cluster import Files, in_thread, kmip_cluster
+from tests.support.node.hsm.kmip.kmip_cluster import (
+    Files,
+    attribute,
+    call,
+    create,
+    in_thread,
+    kmip_cluster,
+    name,
+    named,
+)
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client
 from tests.support.ports import free_address
 
@@ -77,7 +88,8 @@ async def test_a_key_belongs_to_the_group_and_is_active_replicated_and_logged(tm
         assert (newer["Id"], newer["Names"], newer["Bits"]) == (made["Id"], ["Füße"], 128)
         assert older.pop("Created") > 0
         assert older == {
-            "Id": uid, "Names": ["photos"], "Type": "symmetric-key", "Algorithm": "AES", "Bits": 256, "State": "active"
+            "Id": uid, "Names": ["photos"], "Type": "symmetric-key", "Algorithm": "AES", "Bits": 256, "State": "active",
+            "IsPinned": True,
         }  # fmt: skip
         entry = next(each for each in await desk.cluster.log(0) if each.operation == "KMIP Create")
         assert (entry.client, entry.subject, entry.outcome) == ("kmip/ceph/admin", uid, "")
@@ -106,6 +118,48 @@ async def test_a_name_is_never_used_twice(tmp_path, capsys, monkeypatch):
         monkeypatch.setattr(life, "check_names", overlook)
         assert f"concurrently gave the name logs to {first}" in await desk.keys("create", "logs", status=1)
         assert "warning: 2 objects have the name logs" in await desk.keys("list")
+
+
+@pytest.mark.parametrize("is_pinned_later", [False, True])
+async def test_no_client_moves_changes_or_reuses_a_pinned_name(tmp_path, capsys, monkeypatch, is_pinned_later):
+    async with kmip_cluster(tmp_path) as cluster:
+        desk, (first, second) = Desk(cluster, tmp_path, capsys), cluster.hsm.running.values()
+        await desk.issue("db/admin")
+        if is_pinned_later:
+            uid = named((await call(first, *create(name("photos")))).payload[-1].value)
+            assert [each["IsPinned"] for each in await desk.listed(client="db-admin")] == [False]
+            assert "no key has the name" in await desk.keys("pin", "typo", client="db-admin", status=1)
+            for _ in range(2):
+                assert (await desk.keys("pin", "photos", client="db-admin")).strip() == uid.value
+        else:
+            uid = named((await desk.keys("create", "photos", client="db-admin")).strip())
+        other = named((await call(second, *create(name("other")))).payload[-1].value)
+        for operation, *fields in (
+            (Operation.REKEY,),
+            (Operation.MODIFY_ATTRIBUTE, name("renamed")),
+            (Operation.ADD_ATTRIBUTE, name("second")),
+            (Operation.DELETE_ATTRIBUTE, text(Tag.ATTRIBUTE_NAME, "Name")),
+            (Operation.MODIFY_ATTRIBUTE, attribute(PIN.name, text(0, "no"))),
+            (Operation.DELETE_ATTRIBUTE, text(Tag.ATTRIBUTE_NAME, PIN.name)),
+        ):
+            refusal = (await call(second, operation, [uid, *fields])).refusal
+            assert (refusal.reason, "pinned" in str(refusal)) == (ResultReason.PERMISSION_DENIED, True)
+        assert (await call(second, Operation.ADD_ATTRIBUTE, [uid, attribute("x-team", text(0, "a"))])).payload
+        assert (await call(second, Operation.LOCATE, [name("photos")])).payload == (uid,)
+
+        reason = enumeration(Tag.REVOCATION_REASON_CODE, RevocationReason.KEY_COMPROMISE)
+        assert (await call(second, Operation.REVOKE, [uid, structure(Tag.REVOCATION_REASON, reason)])).payload
+        assert (await call(second, Operation.DESTROY, [uid])).payload
+        with monkeypatch.context() as patch:  # Making room must not forget the name.
+            patch.setattr(object_store, "OBJECTS_MAX", 2)
+            assert "limit" in str((await call(second, *create())).refusal)
+        for reuse in (
+            create(name("photos")),
+            (Operation.MODIFY_ATTRIBUTE, [other, name("photos")]),
+            (Operation.REKEY, [other, structure(Tag.TEMPLATE_ATTRIBUTE, name("photos"))]),
+        ):
+            assert "another object has this name" in str((await call(second, *reuse)).refusal)
+        assert (await call(second, Operation.REKEY, [other])).payload
 
 
 async def test_without_a_second_az_no_key_is_created(tmp_path, capsys):
