@@ -1707,9 +1707,11 @@ class Operations(Calls):
         request = admin.DescribeRestoreRequest()
         return await self._call(_DESCRIBE_RESTORE, request, timeout)
 
-    async def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
+    async def confirm_restore(
+        self, *, revocations_repeated: bool | None = None, timeout: float | None = None
+    ) -> admin.ConfirmRestoreResponse:
         """Confirms a restore. Older access keys work again, and deletions resume a day later."""
-        request = admin.ConfirmRestoreRequest()
+        request = admin.ConfirmRestoreRequest(revocations_repeated=revocations_repeated)
         return await self._call(_CONFIRM_RESTORE, request, timeout)
 
     async def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:

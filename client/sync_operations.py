@@ -1732,9 +1732,13 @@ class SyncOperations(BlockingMethods[Operations]):
         """Returns the times of an unconfirmed restore and of its backup."""
         return self._run(lambda client: client.describe_restore(timeout=timeout), timeout)
 
-    def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
+    def confirm_restore(
+        self, *, revocations_repeated: bool | None = None, timeout: float | None = None
+    ) -> admin.ConfirmRestoreResponse:
         """Confirms a restore. Older access keys work again, and deletions resume a day later."""
-        return self._run(lambda client: client.confirm_restore(timeout=timeout), timeout)
+        return self._run(
+            lambda client: client.confirm_restore(revocations_repeated=revocations_repeated, timeout=timeout), timeout
+        )
 
     def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
         """Starts generating a new domain key and re-encrypting all secrets under it."""

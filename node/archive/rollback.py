@@ -44,7 +44,7 @@ POLL_S: Final = 0.02
 ROLLED_BACK: Final = (
     "The region isn't ready for applications: it was rolled back, and lacks writes that its archive has. To keep them, "
     "restore the archive, or run `keycluster region recover` on a member that wasn't rolled back. `keycluster region "
-    'confirm-restore` gives them up. See "After a rollback" in the manual'
+    'confirm-restore --trail PLACE --replay` repeats only their revocations. See "After a rollback" in the manual'
 )
 
 log = structlog.get_logger(__name__)

@@ -137,7 +137,8 @@ class ArchiveScenario:
         """Checks that the archive gets everything up to now, and that no rotation still waits."""
         region = self._region
         index = region.checks.settled
-        await region.operate("ConfirmRestore")  # It changes nothing, but its audit record needs a segment.
+        # It changes nothing, but its audit record needs a segment.
+        await region.operate("ConfirmRestore", revocations_repeated=True)
         with trio.move_on_after(CATCH_UP_S_MAX):
             while not _has_reached(region.view(), index):  # noqa: ASYNC110  # No event signals this, so poll.
                 await trio.sleep(LOOK_AGAIN_S)

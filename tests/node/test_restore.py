@@ -83,6 +83,9 @@ async def test_old_ciphertexts_open_in_a_restored_region(tmp_path: Path) -> None
             opened = await client.decrypt(ciphertext_blob=sealed)
             assert (opened.plaintext, opened.key_id) == (b"before", key)
             await client.encrypt(key_id=key, plaintext=b"after")
-            await client.confirm_restore()
+            with pytest.raises(errors.ValidationException, match="would work again"):
+                await client.confirm_restore()
+            assert (await client.describe_restore()).restore_time is not None
+            await client.confirm_restore(revocations_repeated=True)
         async with client_of(region, "m0") as client:
             assert (await client.decrypt(ciphertext_blob=sealed)).plaintext == b"before"

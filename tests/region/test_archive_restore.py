@@ -129,7 +129,7 @@ def test_linked_region_resumes_its_link_and_its_rotations(site):
     waiting = current_material(linked, theirs)
     linked.rotate_key_on_demand(key_id=theirs)
     assert link_state() == "held"
-    site.machines.run("region", "confirm-restore")
+    site.machines.run("region", "confirm-restore", "--without-trail")
     assert link_state() == "held"
     assert current_material(linked, theirs) == waiting
 
@@ -162,7 +162,7 @@ def test_custom_key_store_is_connected_again_and_has_its_newest_key(site):
     assert lost.node_status().backups.archive.last_snapshot == snapshot
 
     restored = site.lose_and_restore()
-    site.machines.run("region", "confirm-restore")
+    site.machines.run("region", "confirm-restore", "--without-trail")
     assert state(restored) == "DISCONNECTED"
     restored.connect_custom_key_store(custom_key_store_id=store)
     wait_for(lambda: state(restored) != "CONNECTING")

@@ -59,9 +59,10 @@ def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
     content = json.loads(Path(application).read_text())
     content["regions"] = json.loads(machines.endpoints.read_text())["regions"]
     Path(application).write_text(json.dumps(content))
+    assert "--without-trail" in machines.run("confirm-restore", status=2)
     refused = machines.run("decrypt", "--endpoints", application, "--timeout", "2", given=sealed.encode(), status=1)
     assert "isn't ready for applications" in refused
-    machines.run("confirm-restore")
+    machines.run("confirm-restore", "--without-trail")
     assert machines.run("decrypt", "--endpoints", application, given=sealed.encode()) == "made before the fire"
     assert key in machines.run("key", "list", "--endpoints", application)
 

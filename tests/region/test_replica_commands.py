@@ -175,7 +175,7 @@ def test_a_restored_region_gets_clients_back_once_confirmed_and_can_drop_forgott
     with SyncKeyClient(home, failover_regions=[away]) as client:
         assert OTHER in client.encrypt(key_id=key, plaintext=b"x").key_id
         with SyncKeyClient(read_endpoints(machines.endpoints)) as operator:
-            operator.confirm_restore()
+            operator.confirm_restore(revocations_repeated=True)
             machines.run("key", "drop-replica", OTHER, "--all")
             assert OTHER in client.encrypt(key_id=key, plaintext=b"x").key_id  # The regions haven't compared keys.
             operator.confirm_region_link(peer_region=OTHER)

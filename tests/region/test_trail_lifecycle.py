@@ -128,7 +128,7 @@ def test_trail_verifies_after_a_confirmed_restore(machines: Machines) -> None:
     machines.start("b1")
     machines.until_serves("b1", "voter")
     wait_for(lambda: not verified(machines, "trail", "--head", "head.json")["sound"])
-    machines.run("confirm-restore")
+    machines.run("confirm-restore", "--without-trail")
     wait_for(lambda: verified(machines, "trail", "--head", "head.json")["sound"])
     assert "restored: on-prem-1 at " in machines.run("audit", "verify", "trail", "--head", "head.json")
     assert verified(machines, "trail")["restores"][0]["forks"]

@@ -309,7 +309,7 @@ def test_seals(site: Site) -> None:
     site.lose("bc")
     with section("seals", "When a seal is lost") as step:
         step(site["a"], site.shares, AZ="room-a", SEAL=TANG)
-    site["a"].run("keycluster region confirm-restore --endpoints region.json")
+    site["a"].run("keycluster region confirm-restore --without-trail --endpoints region.json")
     site.check_application()
 
 

@@ -189,9 +189,10 @@ def test_a_rollback_is_not_confirmed_while_a_member_may_have_the_lost_writes(tmp
         sites.endpoints = tmp_path / "new.json"
         sites.run("access-key", "recover", *sites.config("a1"), "--save", "new.json")
         sites.start("a1")
-        assert "not known to have been rolled back: b1" in sites.run("region", "confirm-restore", status=1)
+        confirm = ("region", "confirm-restore", "--without-trail")
+        assert "not known to have been rolled back: b1" in sites.run(*confirm, status=1)
         sites.run("node", "remove", "b1", "--yes")
-        sites.run("region", "confirm-restore")
+        sites.run(*confirm)
 
 
 def test_recover_reads_a_bucket_with_the_nodes_variables_and_proceeds_without_it(tmp_path, monkeypatch):

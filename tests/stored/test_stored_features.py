@@ -196,7 +196,7 @@ async def test_backup_is_restored(region: StoredRegion) -> None:
     shutil.copy(read_endpoints(restored).ca_file, region.endpoints().ca_file)
     region.start()
     await region.serve()
-    region.run(*KEYCLUSTER, "confirm-restore", "--endpoints", restored)
+    region.run(*KEYCLUSTER, "confirm-restore", "--without-trail", "--endpoints", restored)
     for key in region.manifest.keys:
         access_key = next(found for found in region.manifest.access_keys if found.account == key.account)
         async with KeyClient(region.endpoints(access_key=access_key), timeout=TIMEOUT_S) as client:

@@ -64,7 +64,7 @@ async def test_timeline_is_restored_without_its_void_command(region: StoredRegio
     region.start()
     await region.serve()
     async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
-        await client.confirm_restore()
+        await client.confirm_restore(revocations_repeated=True)
         await check_state(client, timeline, without=getattr(timelines, other))
 
 

@@ -125,7 +125,11 @@ class ReplayRevocationResponse(Shape, frozen=True, kw_only=True):
 
 
 class ConfirmRestoreRequest(Shape, frozen=True, kw_only=True):
-    """Confirms that everything that was revoked, disabled or cancelled since the backup has been repeated."""
+    """Lets access keys from before a restore work again. It reads no audit trail, and replays nothing."""
+
+    revocations_repeated: bool | None = None
+    """Must be true. It states that everything that was revoked, disabled or cancelled since the backup has been
+    repeated."""
 
 
 class ConfirmRestoreResponse(Shape, frozen=True, kw_only=True):

@@ -64,13 +64,13 @@ class Review:
     def advice(self) -> str:
         """The ways to get past the obstacles."""
         if ROLLED_BACK_TRAIL in self.problems:
-            return "restore the archive. Confirm without --trail only if you know that no revocation was lost"
+            return "restore the archive. Confirm with --without-trail only if you know that no revocation was lost"
         ways = ["add --accept-unsigned if the unsigned records are genuine"] if self.tasks(Status.UNSIGNED) else []
         if {task.step.name for task in self.tasks(Status.FAILED)} == {CHECK_ADMINISTRATOR}:
             ways.append("add --root-manages KEY for a key that nobody can manage")
         elif any(write.status in OPEN and not write.is_ambiguous for write in self.writes):
             ways.append("add --ignore EVENT for a write that shouldn't count")
-        return ", or ".join([*ways, "repeat the missing revocations yourself, and then confirm without --trail"])
+        return ", or ".join([*ways, "repeat the missing revocations yourself, and then confirm with --without-trail"])
 
     def print(self, output: Output, *, lists_all: bool = False) -> None:
         """Prints a table of the writes that need a decision, counts of the others, and then notes and warnings."""

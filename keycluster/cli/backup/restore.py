@@ -47,7 +47,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     lines += [
         f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
         f"start the node: {start_command(options.config)}",
-        "all other access keys are rejected until you run `keycluster region confirm-restore`: "
+        "all other access keys are rejected until you run `keycluster region confirm-restore --trail PLACE --replay`: "
         "see docs/operate/restore.md",
     ]
     output.result(result | {"Warnings": warnings}, lines=lines)

@@ -58,7 +58,8 @@ class RegionView(RegionReports):
         if self.writes:
             parts = [f"{name} serves", f"{newest.leader} leads", *[*self._warnings_about("room").values()][:1]]
             if newest.condition is not None and newest.condition.awaits_confirmation:
-                parts.append("it is not ready for applications until `keycluster region confirm-restore`")
+                confirm = "keycluster region confirm-restore --trail PLACE --replay"
+                parts.append(f"it is not ready for applications until `{confirm}`")
             return "; ".join(parts)
         voters = [node for node, member in self.members.items() if member.role == "voter"]
         there = sum(self.answers[node].status is not None for node in voters if node in self.answers)

@@ -310,7 +310,8 @@ class _Check:
                 self._restore(chain.region, restored).forks.append(name)
             else:
                 problem = (
-                    f"{_DEAD_END}: the restore of {restored:%Y-%m-%d %H:%M} needs `keycluster region confirm-restore`"
+                    f"{_DEAD_END}: the restore of {restored:%Y-%m-%d %H:%M} needs "
+                    "`keycluster region confirm-restore --trail PLACE --replay`"
                 )
                 self._find(name, problem, is_damage=False)
         confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))

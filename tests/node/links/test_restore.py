@@ -60,7 +60,7 @@ async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path, had_
             with pytest.raises(errors.ConflictException, match="Confirm the restore first"):
                 await operator.confirm_region_link(peer_region=WEST)
             await operator.replay_revocation(kind="RemoveLinkAccount", target=WEST, name=REVOKED)
-            await operator.confirm_restore()
+            await operator.confirm_restore(revocations_repeated=True)
             await until_described(west, lambda link: link.addresses == (east.config("n0").native.advertised,))
             await operator.confirm_region_link(peer_region=WEST)
         await until_state(copy, WEST, LinkState.ACTIVE)

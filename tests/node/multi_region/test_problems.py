@@ -73,7 +73,7 @@ async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are
         await regions[1].stop("n0")
         await restore(copy, backup)
         async with client_of(copy, "m0", NEW_KEY) as west:
-            await west.confirm_restore()
+            await west.confirm_restore(revocations_repeated=True)
             await west.confirm_region_link(peer_region=EAST)
             await until_state(copy, EAST, LinkState.ACTIVE)
             await until_problems(regions[0], {("missing", WEST): 5})
@@ -105,7 +105,7 @@ async def restored_home(tmp_path):
         await regions[1].stop("n0")
         await restore(copy, backup)
         async with client_of(copy, "m0", NEW_KEY) as west:
-            await west.confirm_restore()
+            await west.confirm_restore(revocations_repeated=True)
             home, other = await endpoints_of(copy, "m0", NEW_KEY), await endpoints_of(regions[0], "n0")
             async with KeyClient(home, failover_regions=[other]) as client:
                 yield SimpleNamespace(

@@ -133,7 +133,7 @@ async def test_a_restored_region_fetches_all_that_it_lost_before_its_link_is_act
         await copy.start("m0")
         await copy.all_serve()
         async with client_of(copy, "m0", NEW_KEY) as east:
-            await east.confirm_restore()
+            await east.confirm_restore(revocations_repeated=True)
             with pytest.raises(errors.KMSInvalidStateException, match="may be out of date"):
                 await east.rotate_key_on_demand(key_id=key_id)
             await east.confirm_region_link(peer_region=WEST)

@@ -99,7 +99,7 @@ class ArchivedRegion(Machines):
         self.start(FIRST)
         async with self.client() as client:
             await self.until_all_serve(client)
-            await client.confirm_restore()
+            await client.confirm_restore(revocations_repeated=True)
 
 
 async def until_archived(client: KeyClient) -> NodeStatusResponse:

@@ -137,7 +137,7 @@ class Scene:
 
     async def _write_as_operator(self, operator):
         await operator.replay_revocation(kind="DisableKey", target="no-such-key")
-        await operator.confirm_restore()
+        await operator.confirm_restore(revocations_repeated=True)
         await operator.confirm_time()
         await operator.deactivate_access_key(access_key_id=self._id("old_root"))
         self._keep("new_root", await operator.create_access_key(account=ACCOUNT))

@@ -9,6 +9,7 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ValidationException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
 
@@ -29,6 +30,11 @@ async def describe_restore(node: OperatorContext, call: OperatorCall) -> msgspec
 
 
 async def confirm_restore(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    if not call.request.revocations_repeated:
+        raise ValidationException(
+            "Access that was revoked after the backup would work again. Replay those revocations with `keycluster "
+            "region confirm-restore --trail PLACE --replay`, or repeat them yourself and set RevocationsRepeated"
+        )
     await node.propose(call, ConfirmRestore())
     return admin.ConfirmRestoreResponse()
 

@@ -133,7 +133,7 @@ async def test_records_of_release_0_2_0_confirm_a_restore_too(trail: RestoredTra
     trail.record("RestoreRegion", time=trail.restored_ns, is_region=True)
     trail.record("ConfirmRestore", account=ACCOUNT, error="AccessDeniedException")
     await trail.sign()
-    assert "needs `keycluster region confirm-restore`" in problems(trail.check())[0]
+    assert "needs `keycluster region confirm-restore --trail" in problems(trail.check())[0]
     trail.record("ConfirmRestore", account=ACCOUNT)
     await trail.sign()
     assert trail.check().findings == []
