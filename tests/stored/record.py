@@ -18,6 +18,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -29,15 +30,22 @@ import trio
 
 from keycluster import KeyClient, errors
 from keycluster.client.endpoints import read_endpoints
+from keycluster.cluster.wire.operations import Tag
+from keycluster.cluster.wire.pkcs11 import CKR
 from keycluster.node.hsm.config import load_hsm_config
+from tests.support.node.hsm.token.devices import softhsm_device
+from tests.support.node.hsm.token.faults import Faults, build
 from tests.support.region import buggy_handler
 from tests.support.region.archived_region import until_archived
 from tests.support.released import released_python
-from tests.support.stored.features import MESSAGE, TIMEOUT_S, UNDELIVERED_CONTEXT
+from tests.support.stored.crashes import ACKNOWLEDGED, Acknowledged
+from tests.support.stored.device import DEVICE, DEVICE_BLOB, configure_device
+from tests.support.stored.features import MESSAGE, TIMEOUT_S, UNDELIVERED_CONTEXT, client_of, features_of
 from tests.support.stored.standby import DAILY, EXPECTED, MAIN, STANDBY, UNAPPROVED_CALL, Expected
 from tests.support.stored.stored_region import (
     ACCESS,
     BACKUP,
+    BILL,
     CA_FILE,
     CONFIG,
     CRYPTO_USER,
@@ -62,19 +70,20 @@ from tests.support.stored.stored_region import (
     pack,
 )
 from tests.support.stored.timelines import ARCHIVE, TIMELINES, USER, StoredTimeline, Timelines
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_for
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.5.0"
+RELEASE = "0.6.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
 PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
 HSMS = ("hsm-a", "hsm-b")
-NETWORK = "127.41.11"
+NETWORK = "127.41.12"
 """Each recording has its own addresses, so that their tests can run concurrently. Change this for each release."""
 PUBLIC_ADDRESS = "https://kms.example.net"
 BUGGY = (buggy_handler.__file__, "CreateGroup")
 DIGEST_S = 3
+DAY_S = 86_400
 KEY_FILE_SEAL = 'kind = "key-file"\npath = "seal.key"'
 PASSPHRASE_SEAL = 'kind = "passphrase"'
 COMMAND_SEAL = 'kind = "command"\ncommand = ["echo", "0Dq3Zb8kq1mUuYl5o2xWc7Hn4tJfR9aEsVgK6pLiBdM="]'
@@ -136,7 +145,8 @@ class Recording(StoredRegion):
         self._access = ("--endpoints", folder / ENDPOINTS)
 
     def found(self, machine: Machine, program: tuple[str, ...] = KEYCLUSTER) -> None:
-        machine.configure(self.folder)
+        if not self.config(machine.name).exists():
+            machine.configure(self.folder)
         config = ("--config", self.config(machine.name))
         self.run(*KEYCLUSTER, "init", *config, "--account", ACCOUNT, *self._access, for_node=machine.name)
         self.start(machine.name, program=program)
@@ -479,6 +489,101 @@ async def leave_request_open(region: Recording) -> str:
     return request.approval_request_id
 
 
+def device_key_and_cbc_seal(region: Recording) -> list[str]:
+    """The device lacks AES-GCM while it seals the KMS node. The key store also has a ciphertext from before."""
+    device = softhsm_device(region.folder / DEVICE, "seal", "data")
+    faults = Faults(build(region.folder), region.folder / "faults")
+    faults.order("gcm", f"{CKR.MECHANISM_INVALID.value} always")
+    machine = Machine("a1", "room-a", f"{NETWORK}.80", seals=())
+    machine.configure(region.folder)
+    configure_device(region, faults.around(device))
+    region.found(machine)
+    assert b"keycluster/cbc/1" in (region.folder / "a1/data/node.sealed").read_bytes()
+    region.found_hsm_cluster(81)
+    region.fill_features()
+    region.fill_hsm_cluster()
+    region.stop()
+
+    configure_device(region, device)
+    for config in region.hsm_configs:
+        region.start_hsm(config)
+    region.start()
+    trio.run(region.serve)
+    region.run(*KEYCLUSTER, "hsm", "device", "adopt", "data", "--yes", *OFFICER)
+    (region.folder / DEVICE_BLOB).write_bytes(trio.run(encrypted_under_new_store_key, region))
+    region.run(*KEYCLUSTER, "hsm", "backup", "create", f"{CUSTODY}/hsm.backup", *OFFICER)
+    region.stop()
+    configure_device(region, None)
+    return [FEATURES, TRAIL, HSM, CUSTODY, f"{DEVICE}/tokens", DEVICE_BLOB]
+
+
+async def encrypted_under_new_store_key(region: Recording) -> bytes:
+    root = features_of(region).root
+    async with client_of(region.endpoints(), root.access_key_id, root.secret) as client:
+        (store,) = (await client.describe_custom_key_stores()).custom_key_stores
+        created = await client.create_key(origin="AWS_CLOUDHSM", custom_key_store_id=store.custom_key_store_id)
+        return (await client.encrypt(key_id=created.key_metadata.key_id, plaintext=MESSAGE)).ciphertext_blob
+
+
+def summarised_trail(region: Recording) -> list[str]:
+    """The node runs across a midnight. So the first day has a day summary, and the second a key inventory."""
+    region.set_clock(time.time() // DAY_S * DAY_S - 90)
+    region.found(Machine("a1", "room-a", f"{NETWORK}.90"))
+    trio.run(use_keys, region)
+    wait_for(lambda: "KeyInventory" in region.run(*KEYCLUSTER, "audit", "query", TRAIL), seconds_max=180)
+    time.sleep(4 * DIGEST_S)
+    region.stop()
+    region.run(*KEYCLUSTER, "audit", "summarise", TRAIL)
+    assert any((region.folder / TRAIL).glob(f"Summaries/{ACCOUNT}/days-1/**/*.gz"))
+    (region.folder / BILL).write_text(region.run(*KEYCLUSTER, "audit", "usage", TRAIL, "--account", ACCOUNT, "--json"))
+    return [TRAIL, BILL]
+
+
+async def use_keys(region: Recording) -> None:
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
+        for calls in (0, 5, 20):
+            key = (await client.create_key()).key_metadata.key_id
+            for _ in range(calls):
+                blob = (await client.encrypt(key_id=key, plaintext=MESSAGE)).ciphertext_blob
+                await client.decrypt(ciphertext_blob=blob)
+
+
+def killed_under_load(region: Recording, *, first_host: int, is_dead: bool) -> list[str]:
+    """The last node is killed first, so its log lags. If it `is_dead`, it stays a member, but its disk is lost."""
+    machines = [Machine(f"{az}1", f"room-{az}", f"{NETWORK}.{host}") for host, az in enumerate("abc", first_host)]
+    region.found(machines[0])
+    for machine in machines[1:]:
+        region.admit(machine)
+    acknowledged = trio.run(kill_during_writes, region, machines[-1].name)
+    (region.folder / ACKNOWLEDGED).write_bytes(msgspec.json.encode(acknowledged))
+    if is_dead:
+        shutil.rmtree(region.folder / machines[-1].name)
+    return [ACKNOWLEDGED, TRAIL]
+
+
+async def kill_during_writes(region: Recording, lagging: str) -> Acknowledged:
+    acknowledged = Acknowledged()
+
+    async def write(client: KeyClient, *, disables: bool) -> None:
+        with suppress(errors.KeyClientError):
+            while True:
+                key = (await client.create_key(tags=[Tag(tag_key="team", tag_value="a")])).key_metadata.key_id
+                blob = (await client.encrypt(key_id=key, plaintext=MESSAGE)).ciphertext_blob
+                if disables:
+                    await client.disable_key(key_id=key)
+                    acknowledged.disabled.append(key)
+                acknowledged.ciphertexts[key] = blob
+
+    async with KeyClient(region.endpoints(), timeout=3) as client, trio.open_nursery() as nursery:
+        for number in range(4):
+            nursery.start_soon(partial(write, client, disables=number == 0))
+        await until(lambda: len(acknowledged.ciphertexts) >= 50)
+        await trio.to_thread.run_sync(region.end, lagging)
+        await until(lambda: len(acknowledged.ciphertexts) >= 120)
+        await trio.to_thread.run_sync(region.end)
+    return acknowledged
+
+
 SCENARIOS: dict[str, Callable[[Recording], list[str]]] = {
     "three-nodes": three_nodes,
     "setup": node_from_setup,
@@ -487,6 +592,10 @@ SCENARIOS: dict[str, Callable[[Recording], list[str]]] = {
     "hsm-rotating": partial(hsm_rotation, first_host=50, is_interrupted=True),
     "hsm-automatic": automatic_hsm_backups,
     "standby": standby_and_quorum,
+    "device": device_key_and_cbc_seal,
+    "summaries": summarised_trail,
+    "killed-lagging": partial(killed_under_load, first_host=100, is_dead=False),
+    "killed-dead": partial(killed_under_load, first_host=110, is_dead=True),
 }
 """Each returns the files to pack besides the nodes and the endpoints file. Nodes that still run are then killed."""
 

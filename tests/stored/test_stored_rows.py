@@ -106,12 +106,15 @@ TABLES["0.5.0"] = TABLES["0.4.0"] | {
     Table.CUSTODY_CHANGES: custody.CustodyHistory,
     Table.COMPARISONS: comparisons.ComparisonRecord,
 }
+TABLES["0.6.0"] = TABLES["0.5.0"]
 OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
     "setup": {Table.PUBLIC_ADDRESS: PublicAddressRecord},
     "timelines": {Table.ARCHIVE: ArchiveRecord, Table.VOIDS: VoidsRecord},
     "hsm-rotated": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-rotating": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-automatic": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
+    "killed-lagging": {},
+    "killed-dead": {},
     "standby": {
         Table.ARCHIVE: ArchiveRecord,
         Table.SETTINGS: settings.SettingsRecord,

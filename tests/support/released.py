@@ -11,7 +11,14 @@ from pathlib import Path
 
 from tests.support.git import require_git
 
-COMMITS = {"0.1.0": "94b13db", "0.2.0": "73672c9", "0.3.0": "ee4b82c", "0.4.0": "7ef812f", "0.5.0": "e35751e"}
+COMMITS = {
+    "0.1.0": "94b13db",
+    "0.2.0": "73672c9",
+    "0.3.0": "ee4b82c",
+    "0.4.0": "7ef812f",
+    "0.5.0": "e35751e",
+    "0.6.0": "503c32f7",
+}
 ROOT = Path(__file__).parents[2]
 
 

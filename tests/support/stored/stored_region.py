@@ -36,6 +36,13 @@ From release 0.5.0 on there are also:
     standby-RELEASE        a voter and its standby, with an archive, a quorum and `Expected` of standby.py
     hsm-automatic-RELEASE  an HSM cluster and its automatic backups, in hsm-backups/
 
+From release 0.6.0 on there are also:
+
+    device-RELEASE          an HSM cluster with a device key, a node with a CBC seal, and their device: see device.py
+    summaries-RELEASE       a trail with file and day summaries and a key inventory, and its bill in bill.json
+    killed-lagging-RELEASE  three nodes that were killed under load, c1 first, and `Acknowledged` of crashes.py
+    killed-dead-RELEASE     the same, without the directory of c1, which is still a member
+
 Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
 a readable file looks like an AWS key that was committed by mistake.
 
@@ -96,6 +103,7 @@ FEATURES: Final = "features.json"
 TRAIL: Final = "trail"
 HEAD: Final = "head.json"
 BACKUP: Final = "region.backup"
+BILL: Final = "bill.json"
 SHARES: Final = "shares"
 HSM: Final = "hsm"
 OFFICER: Final = ("--tenant", "hsm/tenant", "--passphrase-file", "hsm/passphrase")
