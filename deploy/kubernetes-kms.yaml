@@ -16,7 +16,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: plugin
-      image: registry.example.net/keycluster:0.6.0
+      image: registry.example.net/keycluster:0.7.0
       args:
         - kubernetes-kms
         - --endpoints=/etc/keycluster-kms/plugin.json

@@ -17,7 +17,7 @@ from tests.support.node.identity.seals import key_file_seal
 from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
 NODES = ("a1", "b1", "c1")
-VERSIONS = {Release.FIRST: 1, Release.SECOND: 2, Release.THIRD: 3, Release.FOURTH: 4, Release.FIFTH: 5}
+VERSIONS = {release: version for version, release in enumerate(Release, 1) if release is not Release.TODAYS}
 """The newest region version that each release knows."""
 LAST_RELEASE = max(VERSIONS, key=VERSIONS.get)
 OF_OLDER_VERSIONS = [release for release, version in VERSIONS.items() if version < KNOWN.newest]

@@ -119,7 +119,7 @@ def link_versions(cluster: MixedCluster) -> list[int]:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("release", "link_version"), [("0.3.0", 2), ("0.4.0", 3), ("0.5.0", 4)])
+@pytest.mark.parametrize(("release", "link_version"), [("0.3.0", 2), ("0.4.0", 3), ("0.5.0", 4), ("0.6.0", 5)])
 def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
     tmp_path: Path, monkeypatch, release: str, link_version: int
 ) -> None:

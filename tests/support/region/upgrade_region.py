@@ -43,6 +43,7 @@ class Release(StrEnum):
     THIRD = "0.3.0"
     FOURTH = "0.4.0"
     FIFTH = "0.5.0"
+    SIXTH = "0.6.0"
     TODAYS = "today's"
 
     @property
