@@ -679,5 +679,14 @@ DEVICE_KEY_BLOBS: Final = Feature(
     details="blobs of suite 2 that are up to 44 bytes longer, and the last field of the HSM link's `LogIn`",
 )
 
+# Version 7
+
+TERM_HISTORY: Final = Feature(
+    since=7,
+    summary="Members compare their histories when they connect, and a leader that lacks applied commands stops.",
+    details="table 59 (`cluster/schema/region/terms.py`), and the last field of a peer's hello",
+    fix="the detection of a rollback that happened while a member was away",
+)
+
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

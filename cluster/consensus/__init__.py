@@ -5,6 +5,7 @@ replica_config.py    its parameters
 replica_ready.py     its outputs
 group_commit.py      merges its writes into one transaction
 pending.py           proposals and reads that wait for other nodes
+history.py           the comparison of the members' histories, which detects voters that were rolled back
 witness.py           the witness table, which detects a disk that was rolled back
 acknowledgements.py  keeps that table up to date
 divergence.py        decides which member stops if states differ

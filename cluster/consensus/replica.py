@@ -20,6 +20,7 @@ from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterC
 from keycluster.cluster.consensus.acknowledgements import Acknowledgements
 from keycluster.cluster.consensus.apply_voting import ApplyVoting
 from keycluster.cluster.consensus.divergence import DivergenceCheck
+from keycluster.cluster.consensus.history import HistoryCheck, HistoryReport
 from keycluster.cluster.consensus.peer_messages import ApplyVote, DigestQuery, DigestReply, ReplicaMessage
 from keycluster.cluster.consensus.replica_config import ReplicaConfig, ReplicaConfigInvalid
 from keycluster.cluster.consensus.replica_ready import NOTHING_TO_DO, ReplicaPersist, ReplicaReady
@@ -40,6 +41,7 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.raft.ready import NOTHING, Persist
+from keycluster.cluster.schema.region.terms import TermRecord
 from keycluster.cluster.store.errors import REBUILD_HINT
 from keycluster.cluster.types import MILLISECOND, ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term, WallTime
 
@@ -100,6 +102,7 @@ class Replica:
         now: Instant,
         was_skipped: Callable[[LogIndex], bool] = lambda _: False,
         rollback: Callable[[], Rollback | None] = lambda: None,
+        term_record: Callable[[Term], TermRecord | None] = lambda _: None,
     ) -> None:
         """Resumes from the stores' content, but without any lease held before the restart.
 
@@ -107,7 +110,7 @@ class Replica:
         index, or None if it isn't known. `witness` is the table from the log store. `applied` and `digest` describe the
         applied state; `time_floor` and `running_floor` are its newest timestamp. `was_skipped` returns whether that
         state has skipped a void command whose decision it hasn't reached yet. `rollback` returns the latest rollback
-        that it has recorded.
+        that it has recorded, and `term_record` its record of a term.
         """
         config.validate()
         self._core = core
@@ -143,6 +146,7 @@ class Replica:
         self._settled = LogIndex(0)
         self._settled_told = LogIndex(0)  # On the leader: the newest settled index sent to the members.
         self.divergence = DivergenceCheck(core, digest_at, rollback)
+        self._history = HistoryCheck(core, term_record, rollback)
         self._outbox: list[tuple[NodeId, ReplicaMessage]] = []
         self._stopped: Exception | None = None
         self._follow_core(now)
@@ -250,6 +254,11 @@ class Replica:
         except RolledBack as rolled_back:
             _NOTICED.hit()
             self._stop(rolled_back)
+
+    def learn_history(self, member: NodeId, report: HistoryReport) -> None:
+        """Takes a member's report, sent first on a new link. Raises `RolledBack`, now or once this member leads."""
+        self._history.reports[member] = report
+        self._check_history()
 
     # Inputs about snapshots: as for `RaftCore`
 
@@ -443,6 +452,8 @@ class Replica:
             if message is not None:
                 self._outbox.append(message)
             return
+        if self._history.reports:
+            self._check_history()
         commit = self._core.commit_index
         if is_voting:
             # Members that have paused can't reach the commit index. These two also cover all acknowledged writes.
@@ -480,6 +491,10 @@ class Replica:
             self._clock.follow(now)
         if leads and self._leadership is None:
             self._become_leader(now)
+
+    def _check_history(self) -> None:
+        if self._leadership is not None and (loss := self._history.find_loss(self._applied)):
+            self._stop(RolledBack(f"node {self._node} was rolled back, and may neither vote nor serve: {loss}"))
 
     def _become_leader(self, now: Instant) -> None:
         """Drops this member's own leases (L4), and assumes that the other members may still hold theirs (L6)."""

@@ -85,6 +85,7 @@ class Table(IntEnum):
     ROTATION = 56  # empty: there is only one row. It is in `region/rotation.py`.
     SETTINGS = 57  # empty: there is at most one row. It is in `region/settings.py`, from version 5 on.
     VOIDS = 58  # empty: there is at most one row. It is in `region/voids.py`, from version 4 on.
+    TERMS = 59  # 2^64 - 1 - term, u64. Defined in `region/terms.py`, from version 7 on.
     AUDIT_SPOOLS = 65  # node id. Tables 65 and 66 are defined in `audit/spools.py`, from version 3 on.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
     SURVEY = 60  # empty (`row_charges.py`); from version 4 on, "policies" or "recheck" ‖ account (`policy_review.py`)

@@ -48,6 +48,7 @@ from keycluster.cluster.state_machine.iam.secret_responses import authorise_agai
 from keycluster.cluster.state_machine.region.clock import advance_clock
 from keycluster.cluster.state_machine.region.founding import found_region
 from keycluster.cluster.state_machine.region.members import apply_membership
+from keycluster.cluster.state_machine.region.terms import note_command
 from keycluster.cluster.state_machine.region.version import raise_version
 from keycluster.cluster.state_machine.registry import HANDLERS
 from keycluster.cluster.state_machine.requests import check_age, is_remembered, make_room, recall, remember
@@ -98,6 +99,7 @@ def _apply_membership(state: StateWriter, payload: bytes) -> Outcome:
 def _apply_command(state: StateWriter, entry: Entry) -> Outcome:
     region = load_region(state)
     version = FIRST if region is None else region.version
+    note_command(state, entry, version)
     try:
         payload = decode_payload(entry.payload, version)
     except CommandMalformed as malformed:

@@ -27,6 +27,7 @@ from keycluster.cluster.schema.region.voids import (
     load_voids,
 )
 from keycluster.cluster.state_machine.apply import NOTHING
+from keycluster.cluster.state_machine.region.terms import note_command
 from keycluster.cluster.store.errors import REBUILD_HINT
 from keycluster.cluster.types import LogIndex, RunningTime
 from keycluster.cluster.wire.errors import KMSInternalException
@@ -100,6 +101,7 @@ def _tag(entry: Entry) -> int:
 
 
 def _skip(state: StateWriter, entry: Entry) -> Outcome:
+    note_command(state, entry, region_version(state))
     tag, quarantines, clock = _tag(entry), load_quarantines(state), load_clock(state)
     count = quarantines[tag].count if tag in quarantines else 0
     quarantines[tag] = Quarantine(tag, count + 1, RunningTime((clock.running_ns if clock else 0) + QUARANTINE_NS))

@@ -4,22 +4,24 @@ Each member dials every other member and sends only on the streams that it diall
 broken stream may lose messages, but never reorders them.
 
 A stream begins with a `Hello` from each end. It names the region and the node, and gives the last log position that the
-sender knows the other end to have acknowledged. A member whose disk was rolled back thus detects it before sending that
-peer any message.
+sender knows the other end to have acknowledged, and the end of the sender's own history. A member whose disk was rolled
+back thus detects it before sending that peer any message.
 
 All later frames are a 32-bit length and a msgpack array of messages (`cluster/consensus/peer_messages.py`). The native
 API uses the same framing.
 """
 
 from collections.abc import Sequence
+from typing import Annotated
 
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.consensus.history import HistoryReport
 from keycluster.cluster.consensus.peer_messages import PeerMessage, PeerMessageMalformed, array_of, decode_peer_messages
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.cluster.versions import Versions, encode
+from keycluster.cluster.versions import Since, Versions, encode
 from keycluster.node.config import NodeConfig
 
 PEER_FRAME_BYTES_MAX = 8 * 1024 * 1024  # Exceeds `FRAME_FILL_BYTES` (peers.py) plus one message.
@@ -52,6 +54,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     node: NodeId
     known_of_you: tuple[Term, LogIndex] | None
     timing: LeaseTiming
+    history: Annotated[HistoryReport | None, Since(7)] = None
 
 
 class Rejection(Struct, frozen=True, array_like=True, tag=2):

@@ -28,6 +28,7 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.consensus.history import HistoryReport
 from keycluster.cluster.consensus.peer_messages import Introduced, Introduction, PeerMessage, encode_peer_message
 from keycluster.cluster.environment import (
     DEFAULT_LIMITS,
@@ -119,6 +120,14 @@ class PeerReceiver(Protocol):
 
         Raises RolledBack if this node's disk holds less.
         """
+        ...
+
+    def history(self) -> HistoryReport | None:
+        """Describes the end of this node's applied history. Returns None if the region's version keeps none."""
+        ...
+
+    def learn_history(self, peer: NodeId, report: HistoryReport) -> None:
+        """Raises RolledBack if this node leads, and lacks a command that the peer has applied."""
         ...
 
     def peer_lost(self, peer: NodeId) -> None:
@@ -374,7 +383,7 @@ class Peers:
                 raise PeerProtocolError("the peer did not respond to the hello")
             if answer.versions.newest < receiver.region_version():
                 raise PeerProtocolError(TOO_OLD)
-            receiver.learn_known_of_me(peer, answer.known_of_you)
+            self._check_for_rollback(answer)
             return answer.versions
         raise PeerProtocolError("the peer did not respond to the hello in time")
 
@@ -385,8 +394,16 @@ class Peers:
         return opening
 
     def _hello(self, peer: NodeId) -> Hello:
-        known = self._require_receiver().known_of(peer)
-        return Hello(self._versions, self._region, self._node, known, self._timing)
+        receiver = self._require_receiver()
+        return Hello(
+            self._versions, self._region, self._node, receiver.known_of(peer), self._timing, receiver.history()
+        )
+
+    def _check_for_rollback(self, hello: Hello) -> None:
+        receiver = self._require_receiver()
+        receiver.learn_known_of_me(hello.node, hello.known_of_you)
+        if hello.history is not None:
+            receiver.learn_history(hello.node, hello.history)
 
     async def _send_until_broken(self, stream: ByteStream, outbox: _Outbox) -> None:
         async with trio.open_nursery() as nursery:
@@ -488,7 +505,7 @@ class Peers:
             farewell = f"the region is in version {version}, which this release doesn't support: install a newer one"
             await self._send(stream, encode_opening(Rejection(farewell)))
             raise PeerProtocolError(TOO_OLD)
-        self._require_receiver().learn_known_of_me(peer, hello.known_of_you)
+        self._check_for_rollback(hello)
         await self._send(stream, encode_opening(self._hello(peer)))
         return hello.versions
 

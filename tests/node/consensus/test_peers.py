@@ -104,6 +104,12 @@ class Member:
         if self.refuses is not None:
             raise self.refuses
 
+    def history(self) -> None:
+        return None
+
+    def learn_history(self, peer: NodeId, report: object) -> None:
+        raise AssertionError("no member of these tests has a history")
+
     def peer_lost(self, peer: NodeId) -> None:
         self.lost.append(peer)
         self._move()
