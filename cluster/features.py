@@ -687,6 +687,12 @@ TERM_HISTORY: Final = Feature(
     details="table 59 (`cluster/schema/region/terms.py`), and the last field of a peer's hello",
     fix="the detection of a rollback that happened while a member was away",
 )
+UNAMBIGUOUS_CONTEXTS: Final = Feature(
+    since=7,
+    summary="A grant isn't created if a policy tests a name that its constraint has twice, in different case and with "
+    "different values. Nodes that support this deny such an encryption in any region version.",
+    fix="the denial of grants whose encryption context is ambiguous",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

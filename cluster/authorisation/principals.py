@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.principal_policies import (
     NO_SESSION_POLICIES,
     IdentityPolicies,
@@ -43,6 +44,9 @@ from keycluster.cluster.schema.iam.sessions import is_session_token, load_sessio
 from keycluster.cluster.schema.records import StateReader
 
 PRINCIPALS_MAX: Final = 4_096
+
+_WITH_EXISTING_CONTEXT: Final = frozenset({"kms:Decrypt", "kms:ReEncryptFrom", "kms:RetireGrant"})
+"""Their caller can't choose the encryption context. Denying an ambiguous one would make a ciphertext unreadable."""
 
 _user: Final = lru_cache(maxsize=PRINCIPALS_MAX)(user)
 _session: Final = lru_cache(maxsize=PRINCIPALS_MAX)(session)
@@ -79,7 +83,11 @@ class Subject:
         if self.has_session_token and question.action.startswith("iam:"):
             return Decision(False, Reason.NOT_FOR_IAM)
         if not self.budget.is_legacy:
-            question = replace(question, context=partial(_unambiguous, question.context))
+            binds_context = (
+                question.action not in _WITH_EXISTING_CONTEXT
+                and self.budget.version >= features.UNAMBIGUOUS_CONTEXTS.since
+            )
+            question = replace(question, context=partial(_unambiguous, question.context, binds_context))
         try:
             return decide(
                 question,
@@ -89,18 +97,23 @@ class Subject:
                 limits=self.limits,
                 grant=grant,
             )
-        except _AmbiguousTag:
-            return Decision(False, Reason.AMBIGUOUS_TAG)
+        except _Ambiguous as ambiguous:
+            return Decision(False, ambiguous.reason)
 
 
-class _AmbiguousTag(Exception):
+class _Ambiguous(Exception):
     """A request sets `team` and `TEAM` to different values. A test that one of them passes would let in both."""
 
+    def __init__(self, reason: Reason) -> None:
+        self.reason = reason
 
-def _unambiguous(context: Context, name: str, part: str) -> tuple[str, ...]:
+
+def _unambiguous(context: Context, binds_context: bool, name: str, part: str) -> tuple[str, ...]:
     values = context(name, part)
     if name == "aws:RequestTag" and len(set(values)) > 1:
-        raise _AmbiguousTag
+        raise _Ambiguous(Reason.AMBIGUOUS_TAG)
+    if binds_context and name == "kms:EncryptionContext" and len(set(values)) > 1:
+        raise _Ambiguous(Reason.AMBIGUOUS_CONTEXT)
     return values
 
 

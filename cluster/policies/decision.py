@@ -24,6 +24,9 @@ class Reason(Enum):
     TOO_MANY_POLICIES = "the principal's managed, group and session policies are too complex together"
     SESSION_POLICY_DELETED = "a managed policy that limits the session has been deleted"
     AMBIGUOUS_TAG = "a policy tests a tag that the request sets to several values, under keys that differ only in case"
+    AMBIGUOUS_CONTEXT = (
+        "a policy tests a name that the encryption context has several values for, under names that differ only in case"
+    )
     NOT_FOR_IAM = "credentials from GetSessionToken can't call IAM"
 
 

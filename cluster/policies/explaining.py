@@ -19,7 +19,13 @@ _DENIES: Final = {
     PolicyKind.IDENTITY: "an identity-based policy",
     PolicyKind.TRUST: "the role trust policy",
 }
-_BARRED: Final = (Reason.TOO_MANY_POLICIES, Reason.SESSION_POLICY_DELETED, Reason.NOT_FOR_IAM, Reason.AMBIGUOUS_TAG)
+_BARRED: Final = (
+    Reason.TOO_MANY_POLICIES,
+    Reason.SESSION_POLICY_DELETED,
+    Reason.NOT_FOR_IAM,
+    Reason.AMBIGUOUS_TAG,
+    Reason.AMBIGUOUS_CONTEXT,
+)
 """The denials that no statement decides. AWS has no messages for them."""
 
 
