@@ -17,7 +17,7 @@ class RegisterIssuerRequest(Shape, frozen=True, kw_only=True):
     keys: Annotated[bytes, Length(1, 131_072)] | None = None
     """The issuer's public keys: a JSON Web Key Set, or PEM. If absent, the region fetches them by OIDC discovery."""
     replace: bool | None = None
-    """If false, the request fails with ConflictException unless one of the registered keys remains. Default: true."""
+    """Whether to replace all keys of a registered issuer. Otherwise that fails with ConflictException."""
     discovery_url: Annotated[str, Length(9, 512), Pattern(r"^https://[!-~]+$")] | None = None
     """The URL of the discovery document. Default: the issuer's URL and `/.well-known/openid-configuration`."""
     allowed_hosts: Annotated[tuple[Annotated[str, Length(1, 260)], ...], Length(0, 10)] | None = None

@@ -56,7 +56,9 @@ async def test_issuer_is_registered_changed_listed_and_forgotten() -> None:
         made = await client.ask_for("RegisterIssuer", registration(first), admin.RegisterIssuerResponse)
         assert (made.url, made.audiences, made.key_ids) == (URL, (AUDIENCE,), ("one",))
         assert (verifies(first), verifies(second)) == (True, False)
-        await client.ask_for("RegisterIssuer", registration(second), admin.RegisterIssuerResponse)
+        assert (await client.fail("RegisterIssuer", registration(second))).code == "ConflictException"
+        assert (verifies(first), verifies(second)) == (True, False)
+        await client.ask_for("RegisterIssuer", registration(second, replace=True), admin.RegisterIssuerResponse)
         assert (verifies(first), verifies(second)) == (False, True)
         listed = await client.ask_for("ListIssuers", {}, admin.ListIssuersResponse)
         assert [(issuer.url, issuer.key_ids) for issuer in listed.issuers] == [(URL, ("two",))]
