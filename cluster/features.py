@@ -693,6 +693,11 @@ UNAMBIGUOUS_CONTEXTS: Final = Feature(
     "different values. Nodes that support this deny such an encryption in any region version.",
     fix="the denial of grants whose encryption context is ambiguous",
 )
+REGISTERED_ISSUERS: Final = Feature(
+    since=7,
+    summary="A new policy is rejected if a restriction relies on a claim of an issuer that isn't registered.",
+    fix="rejection of a Deny with a mistyped issuer",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -52,7 +52,7 @@ from keycluster.cluster.policies.operators import OPERATORS
 from keycluster.cluster.policies.patterns import NOTHING, BadVariable, FindKey, Matcher, legacy_steps
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, NamedPrincipals, issuer, read_named
 from keycluster.cluster.policies.principals import NamedIdentity
-from keycluster.cluster.policies.statement_keys import StatementKeys
+from keycluster.cluster.policies.statement_keys import SessionClaim, StatementKeys
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
@@ -143,8 +143,8 @@ class Statement(Struct, frozen=True, gc=False):
     """Whether it has neither conditions nor variables."""
     unknown_keys: tuple[str, ...] = ()
     """The condition keys in this Allow that no node can know, as written. Whatever depends on one never matches."""
-    session_claims: tuple[tuple[str, str], ...] = ()
-    """Its `ISSUER:sub` and `ISSUER:aud` keys as written, each with its issuer. Empty in a trust policy."""
+    session_claims: tuple[SessionClaim, ...] = ()
+    """Empty in a trust policy."""
     conditions: tuple[WrittenCondition, ...] = ()
     """Empty except in a trust policy."""
     admits_tokens: bool = False
@@ -474,7 +474,7 @@ class _Reader:
             steps=(steps if tests else 0) + more,
             is_static=not conditions and not (resources is not None and resources.variable),
             unknown_keys=tuple(dict.fromkeys(keys.unknown)),
-            session_claims=tuple(keys.session_claims.items()),
+            session_claims=tuple(keys.session_claims.values()),
             conditions=as_written(block, conditions) if is_trust else (),
             admits_tokens=is_trust and keys.is_allow and "sts:assumerolewithwebidentity" in map(fold, actions),
         )

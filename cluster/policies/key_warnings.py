@@ -1,6 +1,6 @@
 """Finds the conditions of a valid policy that can't work as written, for the warnings that its author gets.
 
-A claim of an unregistered issuer is no reason to reject a policy: the issuer may be registered later.
+Such conditions only allow less. A policy in which they would allow more is rejected.
 """
 
 from collections.abc import Collection, Iterator
@@ -27,14 +27,14 @@ class KeyWarning(NamedTuple):
 
 def issuers_to_check(document: Document) -> tuple[str, ...]:
     """Returns the issuers in the policy's `ISSUER:sub` and `ISSUER:aud` keys, as many as one request can check."""
-    named = (issuer for statement, _ in _statements(document) for _, issuer in statement.session_claims)
+    named = (claim.issuer for statement, _ in compiled_statements(document) for claim in statement.session_claims)
     return tuple(dict.fromkeys(issuer[:CHECKED_ISSUER_CHARACTERS_MAX] for issuer in named))[:CHECKED_ISSUERS_MAX]
 
 
 def key_warnings(document: Document, claims: CheckSessionClaimsResponse | None) -> Iterator[KeyWarning]:
     """`claims` is the region's response for `issuers_to_check`, or None if there is none."""
     checked = frozenset(issuers_to_check(document))
-    for number, (statement, problem) in enumerate(_statements(document), 1):
+    for number, (statement, problem) in enumerate(compiled_statements(document), 1):
         if problem:
             yield KeyWarning(number, "", problem)
         for key in statement.unknown_keys:
@@ -42,7 +42,7 @@ def key_warnings(document: Document, claims: CheckSessionClaimsResponse | None) 
             yield KeyWarning(
                 number, key, f"no request here has {quoted}, so access that depends on it is never allowed"
             )
-        for key, issuer in statement.session_claims:
+        for key, issuer, _ in statement.session_claims:
             if message := _claim_problem(key[:QUOTED_CHARACTERS_MAX], issuer, checked, claims):
                 yield KeyWarning(number, key, message)
 
@@ -62,7 +62,7 @@ def _claim_problem(key: str, issuer: str, checked: Collection[str], claims: Chec
     return f"no request here has {key}{', and even then'.join(causes)}" if causes else ""
 
 
-def _statements(document: Document) -> Iterator[tuple[Statement, str]]:
+def compiled_statements(document: Document) -> Iterator[tuple[Statement, str]]:
     """Yields the statements, and compiles those that the parser left for later. If that fails, the text says so."""
     meter = Meter(DECISION_STEPS_MAX)
     for statement in document.statements:

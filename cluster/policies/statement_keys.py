@@ -9,7 +9,7 @@ From `features.EXTENDED_POLICIES` on, two kinds of key outside the catalogue are
 
 import re
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from keycluster.cluster import features
 from keycluster.cluster.policies.condition_keys import (
@@ -41,6 +41,15 @@ _OF_SESSIONS: Final = frozenset(
 """Other services' keys that describe the caller's session. At AWS, requests to KMS have them too."""
 
 
+class SessionClaim(NamedTuple):
+    """An `ISSUER:sub` or `ISSUER:aud` key in a statement."""
+
+    key: str
+    issuer: str
+    is_relied_on: bool
+    """Whether the policy may allow more if requests lack the key."""
+
+
 @dataclass(slots=True)
 class StatementKeys:
     """Finds the condition keys of a statement, and collects the unknown ones that it accepted."""
@@ -53,8 +62,8 @@ class StatementKeys:
     """The other services whose actions the statement names. Empty except in an identity policy."""
     has_session_claims: bool = False
     unknown: list[str] = field(default_factory=list)
-    session_claims: dict[str, str] = field(default_factory=dict)
-    """The issuer of each `ISSUER:sub` and `ISSUER:aud` key that it accepted."""
+    session_claims: dict[str, SessionClaim] = field(default_factory=dict)
+    """The claims that it accepted, by their keys as written."""
 
     def find(self, written: str, *, fails_if_absent: bool) -> tuple[ConditionKey, str]:
         """Returns the key and its case-folded suffix. Raises UnknownKey.
@@ -71,7 +80,9 @@ class StatementKeys:
                 return ConditionKey(written, source=Source.FIXED), ""
             has_claims = self.has_session_claims and self.version >= features.SESSION_CONDITIONS.since
             if has_claims and (claim := find_session_claim(written)):
-                self.session_claims[written] = claim[1]
+                is_relied_on = not (self.is_allow and fails_if_absent)
+                if is_relied_on or written not in self.session_claims:
+                    self.session_claims[written] = SessionClaim(written, claim[1], is_relied_on)
                 return claim
             if not (self.is_allow and fails_if_absent):
                 raise

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.identities import POLICIES_BYTES_MAX, POLICY_NAME_CHARACTERS_MAX, PolicyRecord
@@ -58,7 +59,8 @@ def delete_role_policy(transition: Transition, body: DeleteRolePolicy) -> iam.De
 
 def put_inline_policy(transition: Transition, holder: Holder, policy: PolicyRecord) -> None:
     check_name(policy.name, "policyName", most=POLICY_NAME_CHARACTERS_MAX)
-    read_new_policy(policy.document, PolicyKind.IDENTITY, transition.version)
+    document = read_new_policy(policy.document, PolicyKind.IDENTITY, transition.version)
+    check_issuers(transition.state, document, transition.version)
     others, whose = (
         [known for known in holder.policies if known.name != policy.name],
         f"{noun_of(holder)} {holder.name}",

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind
@@ -186,7 +187,9 @@ def put_policy(transition: Transition, policy: ManagedPolicyRecord) -> None:
 def _check_document(transition: Transition, document: str) -> None:
     if len(_WHITE_SPACE.sub("", document)) > DOCUMENT_CHARACTERS_MAX:
         raise LimitExceededException(f"Cannot exceed quota for PolicySize: {DOCUMENT_CHARACTERS_MAX}")
-    check_current_language(read_new_policy(document, PolicyKind.IDENTITY, transition.version))
+    parsed = read_new_policy(document, PolicyKind.IDENTITY, transition.version)
+    check_current_language(parsed)
+    check_issuers(transition.state, parsed, transition.version)
 
 
 def _count(transition: Transition, policy: ManagedPolicyRecord, change: int) -> int:

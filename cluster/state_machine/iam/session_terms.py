@@ -6,6 +6,7 @@ Sources: AWS STS API Reference, "AssumeRole"; IAM User Guide, "Pass session tags
 from math import ceil
 
 from keycluster.cluster import features
+from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind, fold
 from keycluster.cluster.schema.iam.managed_policies import load_default_version
@@ -90,7 +91,7 @@ def check_session_policies(state: StateReader, version: int, account: AccountId,
     Only a caller that may assume the role gets this far, since the result reveals the account's policy names.
     """
     if terms.policy:
-        read_new_policy(terms.policy, PolicyKind.IDENTITY, version)
+        check_issuers(state, read_new_policy(terms.policy, PolicyKind.IDENTITY, version), version)
     for arn in terms.policy_arns:
         if load_default_version(state, account, arn) is None:
             raise MalformedPolicyDocumentException(f"The policy {arn} doesn't exist in the role's account")

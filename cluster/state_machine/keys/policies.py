@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.policy import check_policy, default_policy
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values, values_of_key
 from keycluster.cluster.authorisation.sharing import accounts_allowed
@@ -51,6 +52,7 @@ def policy_fields(
         check_policy(text, account, partition)
         return {"policy": text}
     document = read_new_policy(text, PolicyKind.KEY, transition.version)
+    check_issuers(transition.state, document, transition.version)
     names = bind_principals(transition, document)
     if not bypasses_lockout_check:
         subject = transition.subject

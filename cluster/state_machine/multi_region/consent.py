@@ -11,6 +11,7 @@ from typing import Any, Final
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import authorise_on
 from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
@@ -51,8 +52,10 @@ def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOff
     try:
         return policy_fields(transition, offer.policy, arn=arn, account=replica.account, bypasses_lockout_check=True)
     except MalformedPolicyDocumentException as error:
-        # This raises again if the fault is in the text. Otherwise a principal is missing.
-        names = read_new_policy(offer.policy or "", PolicyKind.KEY, transition.version).names
+        # These raise again if the fault is in the text, or an issuer is missing. Otherwise a principal is missing.
+        document = read_new_policy(offer.policy or "", PolicyKind.KEY, transition.version)
+        check_issuers(transition.state, document, transition.version)
+        names = document.names
         # The refusal leaves this region, and the link covers only the key's account.
         own = (one.arn for one in names if one.account == replica.account and is_missing(transition.state, one))
         raise MalformedPolicyDocumentException(
