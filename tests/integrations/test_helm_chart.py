@@ -10,6 +10,7 @@ import signal
 import ssl
 import subprocess
 import sys
+import tomllib
 
 import pytest
 import yaml
@@ -28,7 +29,7 @@ pytestmark = pytest.mark.timeout(900)
 CHART = TESTS.parent / "deploy/helm/keycluster"
 NAMESPACE = "kms"
 PODS = ("keycluster-0", "keycluster-1", "keycluster-2")
-REQUIRED = "region=on-prem-1,image.repository=registry.example/keycluster,seal.keySecret=keycluster-seal"
+REQUIRED = "region=on-prem-1,image.repository=registry.example/keycluster,seal.keySecret=keycluster-seal,noBucket=true"
 ZONES = {"host-1": "a", "host-2": "a", "host-3": "a", "host-4": "b", "host-5": "c"}
 WAIT_S_MAX = 240
 ASSIGNED_IDS = "podSecurityContext.runAsUser=1000680000,podSecurityContext.fsGroup=1000680000"
@@ -210,6 +211,60 @@ def test_template_has_the_quorum_policy_unless_it_is_turned_off(options, has_pol
     assert done.returncode == 0, done.stderr
     policy = {"ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}
     assert {one["kind"] for one in yaml.safe_load_all(done.stdout)} & policy == (policy if has_policy else set())
+
+
+def rendered_objects(options):
+    done = template_without_a_cluster(options)
+    assert done.returncode == 0, done.stderr
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout)}
+
+
+@pytest.mark.parametrize(
+    ("values", "complaint"),
+    [
+        ("noBucket=false", "set bucket"),
+        ("noBucket=false,config.audit.objects=s3://trail", "set bucket"),
+        ("bucket=s3://kms,bucketSecret=s3", "contradicts"),
+        ("noBucket=false,bucket=kms", "bucket"),
+        ("noBucket=false,bucket=s3://kms", "set bucketSecret"),
+        ("noBucket=false,bucket=s3://kms,bucketSecret=s3,config.audit.keep_days=30", "lifecycle rule"),
+        ("service.type=LoadBalancer,service.externalTrafficPolicy=Cluster", "hides clients' addresses"),
+    ],
+)
+def test_values_that_would_lose_records_or_addresses_are_rejected(values, complaint):
+    done = template_without_a_cluster(f"--set {values}")
+    assert done.returncode == 1
+    assert complaint in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "trail", "archive"),
+    [
+        ("bucket=s3://kms/a/", "s3://kms/a/trail", "s3://kms/a/archive"),
+        ("bucket=s3://kms,config.audit.objects=s3://old", "s3://old", "s3://kms/archive"),
+        ("config.audit.objects=s3://one,config.archive.objects=s3://two", "s3://one", "s3://two"),
+    ],
+)
+def test_the_bucket_gets_the_trail_and_the_archive(values, trail, archive):
+    objects = rendered_objects(f"--set noBucket=false,bucketSecret=s3,{values}")
+    config = tomllib.loads(objects["ConfigMap", "keycluster-config"]["data"]["node.toml"])
+    assert (config["audit"]["objects"], config["archive"]["objects"]) == (trail, archive)
+    pod = objects["StatefulSet", "keycluster"]["spec"]["template"]["spec"]
+    assert all(one["envFrom"] == [{"secretRef": {"name": "s3"}}] for one in pod["initContainers"] + pod["containers"])
+
+
+@pytest.mark.parametrize(
+    ("values", "policy"),
+    [
+        ("service.type=ClusterIP", None),
+        ("service.type=LoadBalancer", "Local"),
+        ("service.type=NodePort", "Local"),
+        ("service.type=LoadBalancer,service.proxies[0]=10.0.0.0/28", None),
+        ("service.type=LoadBalancer,service.proxies[0]=10.0.0.0/28,service.externalTrafficPolicy=Cluster", "Cluster"),
+    ],
+)
+def test_the_service_keeps_clients_addresses(values, policy):
+    assert rendered_objects(f"--set {values}")["Service", "keycluster"]["spec"].get("externalTrafficPolicy") == policy
 
 
 def test_template_fails_for_a_version_without_the_quorum_policy():
@@ -421,7 +476,7 @@ def test_after_losing_all_volumes_the_pods_wait_for_a_restore(chart):
     first.exec("restore", "/var/tmp/region.backup", *files, input=chart.shares)
     assert chart.until_healthy()["region_id"] == before["region_id"]
     chart.check_data()
-    chart.run("confirm-restore")
+    chart.run("confirm-restore", "--without-trail")
     assert chart.back_up("restored").process.returncode == 0
 
 

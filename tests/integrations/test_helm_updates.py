@@ -16,7 +16,8 @@ pytestmark = pytest.mark.timeout(600)
 
 CHART = TESTS.parent / "deploy/helm/keycluster"
 RELEASE_0_3_0 = "ee4b82c"
-REQUIRED = "region=on-prem-1,image.repository=registry.example/keycluster,seal.keySecret=seal"
+REQUIRED_BY_0_3_0 = "region=on-prem-1,image.repository=registry.example/keycluster,seal.keySecret=seal"
+REQUIRED = f"{REQUIRED_BY_0_3_0},noBucket=true"
 SETTLE_S = 5
 """The time in which the controller would have deleted a pod."""
 
@@ -113,13 +114,13 @@ def test_a_release_of_the_0_3_0_chart_is_upgraded_only_while_it_is_healthy(plane
     archive = subprocess.check_output(["git", "archive", RELEASE_0_3_0, "deploy/helm/keycluster"], cwd=TESTS.parent)
     subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, timeout=60, check=True)
     release = Release(plane, "released")
-    release.helm("install", "--set", REQUIRED, chart=tmp_path / "deploy/helm/keycluster")
+    release.helm("install", "--set", REQUIRED_BY_0_3_0, chart=tmp_path / "deploy/helm/keycluster")
     release.down = {"keycluster-0"}
     release.until(["0.3.0"] * 3)
-    assert "only 2 of 3 nodes are ready" in release.upgrade("image.tag=new", check=False).stderr
+    assert "only 2 of 3 nodes are ready" in release.upgrade("image.tag=new,noBucket=true", check=False).stderr
     release.down = set()
     release.until(["0.3.0"] * 3)
-    release.upgrade("image.tag=new")
+    release.upgrade("image.tag=new,noBucket=true")
     release.until(["new"] * 3)
     [pod, *_] = [one for one in plane.request("GET", release.path)[1]["items"] if "hostname" in one["spec"]]
     assert pod["spec"]["securityContext"]["runAsUser"] == 780  # `--reuse-values` gives it none of the new defaults.

@@ -30,6 +30,15 @@ image:
 zoneLabel: topology.kubernetes.io/zone
 clusterDomain: cluster.local
 
+# s3://BUCKET[/PREFIX], for the audit trail and the archive, in trail/ and archive/ below it. Required, unless noBucket
+# is set, or `config` has `objects` for both. Those take precedence.
+bucket: ""
+# An existing Secret with the bucket's AWS_* environment variables.
+bucketSecret: ""
+# Runs without a bucket. Each pod then keeps its part of the audit trail on its volume, bills through the API are
+# incomplete, and losing all volumes loses the keys that were created since the last backup.
+noBucket: false
+
 # At least one seal is required. Any one of them opens a node's data.
 seal:
   # An existing Secret whose entry seal.key has 32 random bytes.
@@ -47,7 +56,7 @@ service:
   type: ClusterIP
   port: 443
   annotations: {}
-  # Local keeps the clients' addresses, for aws:SourceIp and the audit trail. Only for NodePort and LoadBalancer.
+  # For NodePort and LoadBalancer. Without proxies it is Local, which keeps the clients' addresses for aws:SourceIp.
   externalTrafficPolicy: ""
   loadBalancerClass: ""
   loadBalancerSourceRanges: []
@@ -89,7 +98,7 @@ nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 serviceAccountAnnotations: {}
-# For the node and its init containers: for example the credentials of the audit bucket, or the files of a seal.
+# For the node and its init containers: for example the files of a seal.
 extraEnv: []
 extraEnvFrom: []
 extraVolumes: []

@@ -65,7 +65,9 @@ env:
   {{- range concat (.env | default list) $values.extraEnv }}
   - {{ toJson . }}
   {{- end }}
-envFrom: {{ toJson $values.extraEnvFrom }}
+{{- $secrets := $values.extraEnvFrom }}
+{{- with $values.bucketSecret }}{{ $secrets = append $secrets (dict "secretRef" (dict "name" .)) }}{{ end }}
+envFrom: {{ toJson $secrets }}
 volumeMounts:
   - {name: data, mountPath: /var/lib/keycluster}
   - {name: runtime, mountPath: /run/keycluster}
@@ -103,10 +105,31 @@ storageClassName: {{ quote . }}
 {{- end }}
 {{- end }}
 
+{{/* Adds the bucket to `tables`, a copy of the value `config`. Takes that and the chart's values. */}}
+{{- define "keycluster.addBucket" -}}
+{{- $values := .values -}}
+{{- $tables := .tables -}}
+{{- if and $values.bucket $values.noBucket }}{{ fail "noBucket contradicts bucket" }}{{ end -}}
+{{- if $values.bucket -}}
+{{- if not (or $values.bucketSecret $values.extraEnvFrom $values.extraEnv) }}{{ fail "the bucket needs credentials: set bucketSecret" }}{{ end -}}
+{{- range $table, $folder := dict "audit" "trail" "archive" "archive" -}}
+{{- $default := dict "objects" (printf "%s/%s" (trimSuffix "/" $values.bucket) $folder) -}}
+{{- $_ := set $tables $table (merge (get $tables $table | default dict) $default) -}}
+{{- end -}}
+{{- if and (hasPrefix "s3://" $tables.audit.objects) (or $tables.audit.keep_days $tables.audit.keep_bytes) -}}
+{{- fail "config.audit.keep_days and keep_bytes don't apply to a bucket: remove them, and use a lifecycle rule" -}}
+{{- end -}}
+{{- else if not (or $values.noBucket (and (dig "audit" "objects" "" $tables) (dig "archive" "objects" "" $tables))) -}}
+{{- fail "set bucket to s3://BUCKET, for the audit trail and the archive, or set noBucket=true to keep everything on the pods' volumes" -}}
+{{- end -}}
+{{- end }}
+
 {{/* `keycluster kubernetes init-pod` fills in ${NODE}, ${AZ} and ${POD}. */}}
 {{- define "keycluster.nodeConfig" -}}
 {{- if not (or .Values.seal.keySecret .Values.seal.others) }}{{ fail "a seal is required: set seal.keySecret or seal.others" }}{{ end -}}
 {{- $name := include "keycluster.name" . -}}
+{{- $tables := deepCopy .Values.config -}}
+{{- include "keycluster.addBucket" (dict "values" .Values "tables" $tables) -}}
 {{- $service := printf "%s.%s" $name .Release.Namespace -}}
 {{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
 {{- $host := printf "${POD}.%s" (include "keycluster.domain" .) -}}
@@ -154,7 +177,7 @@ private_key = "/run/keycluster-tls/tls.key"
 [metrics]
 listen = "0.0.0.0:7900"
 tls = true
-{{- range $table, $settings := .Values.config }}
+{{- range $table, $settings := $tables }}
 
 [{{ $table }}]
 {{- include "keycluster.table" $settings }}

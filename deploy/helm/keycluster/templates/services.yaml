@@ -8,7 +8,16 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
-  {{- range $field, $value := pick .Values.service "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" }}
+  {{- $policy := .Values.service.externalTrafficPolicy }}
+  {{- if not (or (eq .Values.service.type "ClusterIP") .Values.service.proxies) }}
+  {{- /* With Cluster, every client has a machine's address, which a policy for the internal network lets in. */}}
+  {{- if eq (toString $policy) "Cluster" }}{{ fail "service.externalTrafficPolicy=Cluster hides clients' addresses from policies: remove it, or set service.proxies" }}{{ end }}
+  {{- $policy = "Local" }}
+  {{- end }}
+  {{- with $policy }}
+  externalTrafficPolicy: {{ toJson . }}
+  {{- end }}
+  {{- range $field, $value := pick .Values.service "loadBalancerClass" "loadBalancerSourceRanges" }}
   {{- if $value }}
   {{ $field }}: {{ toJson $value }}
   {{- end }}
