@@ -337,3 +337,30 @@ def test_moving_an_alias_names_the_callers_that_it_cuts_off(words, capfd, tmp_pa
         client.encrypt(key_id="alias/orders", plaintext=b"x")
         with pytest.raises(errors.AccessDeniedException):
             client.decrypt(ciphertext_blob=blobs["by-alias"])
+
+
+def test_moving_an_alias_names_callers_whose_conditions_read_the_key(words, capfd, tmp_path):
+    """Their conditions have the same text on both keys. One that doesn't read the key, or reads equal tags, holds."""
+    shell = Shell(capfd)
+    for options in ("alias/tagged --tag team=a", "alias/same --tag team=a", "alias/untagged", "alias/b --tag team=b"):
+        shell.says(*words(f"key create --alias {options}"))
+    conditions = {
+        "by-tag": {"aws:ResourceTag/team": "${kms:EncryptionContext:team}"},
+        "by-variable": {"kms:EncryptionContext:team": "${aws:ResourceTag/team}"},
+        "by-context": {"kms:EncryptionContext:team": "a"},
+    }
+    for user, condition in conditions.items():
+        (tmp_path / "use.json").write_text(policy(allow("kms:Encrypt", Condition={"StringEquals": condition})))
+        shell.says(*words(f"iam user create {user}"))
+        shell.says(*words(f"iam policy put use --user {user} --document use.json --json"))
+        shell.says(*words(f"iam access-key create --user {user} --save {user}.endpoints"))
+        with SyncKeyClient(read_endpoints(tmp_path / f"{user}.endpoints")) as client:
+            for _ in range(2):
+                client.encrypt(key_id="alias/tagged", plaintext=b"x", encryption_context={"team": "a"})
+
+    def preview(key):
+        return shell.says(*words(f"alias update alias/tagged {key} --dry-run"))
+
+    wait_for(lambda: "old key (6)" in preview("alias/same"))
+    for key, named in (("same", []), ("untagged", ["by-tag", "by-variable"]), ("b", ["by-tag", "by-variable"])):
+        assert sorted(re.findall(r"user/(\S+) \w+ be denied", preview(f"alias/{key}"))) == named
