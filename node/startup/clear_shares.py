@@ -1,13 +1,12 @@
-"""Tracks the unencrypted recovery shares that `setup --shares-to` has written, until they have left the machine.
+"""Tracks the unencrypted recovery shares that `setup` wrote in release 0.6.0, until they have left the machine.
 
-`setup` records their place beside the configuration. The node's user and its systemd sandbox usually can't see that
+It recorded their place beside the configuration. The node's user and its systemd sandbox usually can't see that
 place, so the shares count as present until the node or a repeated `setup` sees that they are gone. All functions block.
 """
 
 import errno
 import json
 import os
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -25,12 +24,6 @@ class ClearShares(msgspec.Struct, frozen=True):
     """The nearest directory above the shares that existed before them."""
     ancestor_inode: int
 
-    @classmethod
-    def planned(cls, directory: Path, names: Iterable[str]) -> "ClearShares":
-        directory = directory.resolve()
-        ancestor = next(place for place in directory.parents if place.exists())
-        return cls(str(directory), tuple(names), str(ancestor), ancestor.stat().st_ino)
-
     def are_gone(self, *, in_sandbox: bool) -> bool:
         """False if this process can't tell."""
         try:
@@ -43,10 +36,6 @@ class ClearShares(msgspec.Struct, frozen=True):
             return set(os.listdir(self.directory)).isdisjoint(self.names)
         except OSError as error:
             return isinstance(error, FileNotFoundError)
-
-
-def record_shares(config_file: Path, shares: ClearShares, disk: Disk) -> None:
-    disk.replace(config_file.with_name(RECORD_NAME), json.dumps(msgspec.structs.asdict(shares)).encode() + b"\n")
 
 
 def forget_shares(config_file: Path, disk: Disk) -> None:

@@ -64,8 +64,20 @@ def test_a_command_that_only_reads_files_on_the_data_disk(tmp_path, command, is_
 @pytest.mark.slow
 def test_clear_shares_count_until_they_are_seen_to_be_gone(tmp_path):
     machine, shares = SetupMachine(tmp_path / "machine"), tmp_path / "tmp/shares"
-    shares.parent.mkdir()
-    assert "unencrypted recovery shares" in machine.run(*machine.create, "--shares-to", str(shares), "--json")
+    shares.mkdir(parents=True)
+    (shares / "share-1.txt").touch()
+    machine.run(*machine.create)
+    machine.config.with_name("node.shares").write_text(
+        json.dumps(  # As release 0.6.0 wrote it.
+            {
+                "directory": str(shares),
+                "names": ["share-1.txt"],
+                "ancestor": str(shares.parent),
+                "ancestor_inode": shares.parent.stat().st_ino,
+            }
+        )
+    )
+    assert "unencrypted recovery shares" in machine.run("setup", *machine.place, "--json")
     inspector = Inspector(load_config(machine.config), machine.config, NodeVariables({}))
     assert inspector.inspect().clear_shares == (str(shares),)
     shutil.rmtree(shares)

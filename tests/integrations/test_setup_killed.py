@@ -13,15 +13,17 @@ pytestmark = pytest.mark.timeout(1_800)
 
 def test_creating_a_region(tmp_path: Path) -> None:
     model = SetupMachine(tmp_path / "model")
+    model.use_custodians()
     model.run(*model.create)
     for point in itertools.count(1):
         machine = SetupMachine(tmp_path / str(point))
+        machine.use_custodians()
         if not machine.is_killed(point, *machine.create):
             break
         machine.run(*machine.create)
         assert machine.files() == model.files(), point
         with machine.serving():
-            machine.check_region()
+            machine.check_region(machine.shares())
     print(f"killed at {point - 1} points")
     assert point > 15
 

@@ -4,7 +4,6 @@ import json
 import os
 import pty
 import select
-import shutil
 import socket
 import subprocess
 import sys
@@ -119,11 +118,12 @@ def test_a_region_is_created_on_a_terminal_and_joined_with_only_a_token(machine:
 
 
 def test_shares_of_a_killed_attempt_are_replaced_but_never_those_of_a_region(machine: SetupMachine) -> None:
-    assert machine.is_killed("share-3.txt", *machine.create)
+    machine.use_custodians()
+    assert machine.is_killed("share-3.age", *machine.create)
     assert machine.is_killed("region.ca.pem", *machine.create)
     assert not json.loads(machine.run(*machine.create, "--json"))["IsNew"]
     with machine.serving():
-        machine.check_region()
+        machine.check_region(machine.shares())
     assert "differs from --az and --seal" in machine.run(*machine.create, "--az", "b", "--seal", "passphrase", status=1)
     (machine.directory / "data").rename(machine.directory / "lost")
     machine.config.with_name("node.created").unlink()
@@ -135,10 +135,25 @@ def test_shares_of_a_killed_attempt_are_replaced_but_never_those_of_a_region(mac
 def test_mistakes_change_nothing(machine: SetupMachine) -> None:
     create = ("setup", *machine.options, "--new-region", "on-prem-1", "--az", "a")
     assert "--bucket or --no-bucket is needed" in machine.run(*create, status=2)
-    assert "give --shares-to" in machine.run(*create, "--no-bucket", status=2)
+    assert "needs --custodian" in machine.run(*machine.create, "--shares-to", f"{machine.directory}/shares", status=2)
+    assert "--shares needs --shares-to" in machine.run(*machine.create, "--shares", "2/3", status=2)
     with socket.create_server((machine.host, 7802)):
         assert "native.listen" in machine.run(*machine.create, status=1)
     assert machine.files() == {"etc"}
+
+
+def test_a_script_leaves_the_recovery_key_to_a_workstation(machine: SetupMachine, tmp_path: Path) -> None:
+    """No key encrypts meanwhile, because the archive couldn't keep it."""
+    [step] = json.loads(machine.run(*machine.create, "--json"))["Steps"]
+    assert "`keycluster recovery-key create`" in step
+    assert not any("share" in name for name in machine.files())
+    machine.config.write_text(f'{machine.config.read_text()}[archive]\nobjects = "{tmp_path}/archive"\n')
+    with machine.serving():
+        wait_for(lambda: "archive: " in machine.run("recovery-key", "status"))
+        encrypt = ("data", "encrypt", "--key", machine.run("key", "create").strip())
+        assert "needs a recovery key" in machine.run(*encrypt, "--timeout", "5", given="x", status=1)
+        machine.run("recovery-key", "create", "--shares-to", str(tmp_path / "desk"))
+        machine.run(*encrypt, given="x")
 
 
 def test_a_passphrase_is_typed_once_and_then_comes_from_a_pipe(machine: SetupMachine) -> None:
@@ -149,6 +164,7 @@ def test_a_passphrase_is_typed_once_and_then_comes_from_a_pipe(machine: SetupMac
 
 def test_one_command_restores_a_region_with_its_settings(machine: SetupMachine, tmp_path: Path) -> None:
     other = SetupMachine(tmp_path / "b")
+    machine.use_custodians()
     with moto_server("kms") as store:
         variables = CREDENTIALS | {"AWS_ENDPOINT_URL_S3": store}
         machine.variables |= variables
@@ -161,16 +177,15 @@ def test_one_command_restores_a_region_with_its_settings(machine: SetupMachine, 
             wait_for(lambda: "recording the shared settings" in machine.directory.with_suffix(".log").read_text())
             key = machine.run("key", "create").strip()
             ciphertext = machine.run("data", "encrypt", "--key", key, given="kept")  # This waits for the archive.
-        shutil.copytree(machine.directory / "shares", other.directory / "shares")
-        shares = [f"--shares-file={path}" for path in sorted((other.directory / "shares").iterdir())[:3]]
-        restore = ("setup", *other.options, "--restore", "s3://kms", "--az", "a", *shares)
+        (shares := other.directory / "shares.txt").write_text("\n".join(machine.shares()))
+        restore = ("setup", *other.options, "--restore", "s3://kms", "--az", "a", f"--shares-file={shares}")
         assert other.is_killed("node.sealed", *restore)
         text = other.config.read_text()
         other.config.write_text(text.replace("[aws]\n", '[aws]\ncertificate = "absent"\nprivate_key = "absent"\n'))
         assert "confirm-restore --trail s3://kms --env-file" in other.run(*restore)
         other.config.write_text(text)
         with other.serving(variables):
-            other.check_region()
+            other.check_region(machine.shares())
             assert other.run("data", "decrypt", given=ciphertext) == "kept"
     lost, restored = load_config(machine.config), load_config(other.config)
     assert restored.archive.keep_days == 90
@@ -190,6 +205,7 @@ def test_a_wrong_host_is_corrected_in_the_file(machine: SetupMachine, tmp_path: 
 
 
 def test_a_bucket_that_the_regions_own_key_encrypts_is_refused(machine: SetupMachine, tmp_path: Path) -> None:
+    machine.use_custodians()
     machine.run(*machine.create)
     other = SetupMachine(tmp_path / "b")
     with moto_server("kms") as store, machine.serving():
@@ -204,12 +220,13 @@ def test_a_bucket_that_the_regions_own_key_encrypts_is_refused(machine: SetupMac
 
 
 def test_a_recovery_key_is_replaced_only_once_its_shares_are_written_down(machine: SetupMachine) -> None:
+    machine.use_custodians()
     machine.run(*machine.create)
     words = ("recovery-key", "create", "--replace", "--endpoints", str(machine.endpoints))
     with machine.serving():
         status, abandoned = on_terminal(machine, words, ("written down: ", "\x04"), ("open nothing", ""))
         assert status == 1
-        machine.check_region()
+        machine.check_region(machine.shares())
         answers = ("written down: ", "check\n"), ("word 1: ", second_share(abandoned)), ("WRONG", "check\n")
         answers += ("word 1: ", second_share), ("a correct copy of share 2", "yes\n"), ("from now on", "")
         assert on_terminal(machine, words, *answers)[0] == 0

@@ -49,10 +49,11 @@ def written(path: Path, text: str) -> Path:
     return path
 
 
-def test_other_shares_in_the_directory_of_an_interrupted_attempt_are_kept(machine: SetupMachine, run: Run) -> None:
+def test_other_shares_in_the_directory_of_an_interrupted_attempt_are_kept(machine: SetupMachine) -> None:
+    machine.use_custodians()
     assert machine.is_killed("/shares", *machine.create)
-    share = written(machine.directory / "shares/share-1.txt", "share 1 of another region")
-    assert "shares exists" in run(*machine.create, status=1)
+    share = written(machine.directory / "shares/share-1.age", "share 1 of another region")
+    assert "shares exists" in machine.run(*machine.create, status=1)
     assert share.read_text() == "share 1 of another region"
 
 
@@ -133,7 +134,7 @@ def test_a_finished_node_names_the_options_that_it_does_not_follow(machine: Setu
 
 def test_a_missing_data_directory_does_not_lead_to_a_second_region(machine: SetupMachine, run: Run) -> None:
     run(*machine.create)
-    for name in ("data", "shares", "region.json", "region.ca.pem"):
+    for name in ("data", "region.json", "region.ca.pem"):
         (machine.directory / name).rename(machine.directory / f"{name}.away")
     assert "mount its disk" in run(*machine.create, status=1)
     run(*prepare(machine))

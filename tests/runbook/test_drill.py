@@ -3,6 +3,7 @@
 Each night runs three of the slips, in turn. `KEYCLUSTER_TESTS=full` runs all.
 """
 
+import json
 import re
 import time
 
@@ -43,10 +44,14 @@ def test_doctor_names_the_slip_or_the_site_survives(site, name):
 
 @pytest.mark.parametrize("directory", ["/root/shares", "/tmp/shares"])
 def test_doctor_names_shares_that_the_nodes_sandbox_hides(site, directory):
-    """This slip is made during the installation, so it needs a region of its own."""
+    """Release 0.6.0 could leave them during the installation, and recorded their place."""
     site.lose("abc")
     machine, doctor = site.add("d"), "! keycluster doctor --endpoints region.json"
-    machine.run(f"keycluster setup --new-region other --az a --seal key-file --no-bucket --shares-to {directory}")
+    machine.run("keycluster setup --new-region other --az a --seal key-file --no-bucket --json")
+    parent = directory.rpartition("/")[0]
+    inode = int(machine.run(f"mkdir {directory}; touch {directory}/share-1.txt; stat --format=%i {parent}"))
+    record = json.dumps({"directory": directory, "names": ["share-1.txt"], "ancestor": parent, "ancestor_inode": inode})
+    machine.run(f"echo '{record}' > /etc/keycluster/node.shares; chown keycluster /etc/keycluster/node.shares")
     machine.run("keycluster setup")
     assert f"recovery shares in {directory}" in machine.run(doctor)
     machine.run(f"rm -r {directory}; keycluster setup")

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,12 +12,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.readiness import check_ready
 from tests.support.paths import TESTS
 from tests.support.processes import start_node
 
 COMMAND_S_MAX = 90
+AGE = Path(sys.prefix, "age/usr/bin")
 
 
 class SetupMachine:
@@ -27,11 +31,33 @@ class SetupMachine:
         self.place = ("--no-service", "--config", str(self.config), "--data", str(directory / "data"))
         self.options = (*self.place, "--host", self.host, "--listen", self.host, "--seal", "key-file")
         self.create = ("setup", *self.options, "--new-region", "on-prem-1", "--az", "a", "--node", "n", "--no-bucket")
-        self.create += ("--shares-to", str(directory / "shares"), "--public-address", "https://kms.example.net")
+        self.create += ("--public-address", "https://kms.example.net")
+        self._custodians = directory.with_suffix(".custodians")
         self.join = ("setup", *self.options, "--join")
         stored = re.compile("(?i)AWS_|.*_PROXY|SSL_CERT_")  # `setup` stores these from its shell.
         inherited = {name: value for name, value in os.environ.items() if not stored.match(name)}
         self.variables = inherited | {"HOME": str(directory), "KEYCLUSTER_ENDPOINTS": str(self.endpoints)}
+
+    def use_custodians(self) -> None:
+        """Makes `create` encrypt the shares of a recovery key to three custodians, of whom two are needed."""
+        self.variables["PATH"] += f":{AGE}"
+        if shutil.which("age", path=self.variables["PATH"]) is None:
+            pytest.skip("no age: run `make age`")
+        self._custodians.mkdir()
+        self.create += ("--shares", "2/3", "--shares-to", str(self.directory / "shares"))
+        for number in (1, 2, 3):
+            private, public = self._custodians / f"share-{number}.key", self._custodians / f"{number}.pub"
+            self._age("age-keygen", "-o", private)
+            public.write_text(self._age("age-keygen", "-y", private))
+            self.create += ("--custodian", str(public))
+
+    def shares(self) -> list[str]:
+        """Returns the text of each share, as its custodian decrypts it."""
+        files = sorted((self.directory / "shares").iterdir())
+        return [self._age("age", "--decrypt", "--identity", self._custodians / f"{one.stem}.key", one) for one in files]
+
+    def _age(self, *words: object) -> str:
+        return subprocess.run(words, env=self.variables, capture_output=True, text=True, check=True, timeout=60).stdout
 
     def _run(self, *words: str, given: str) -> subprocess.CompletedProcess:
         return subprocess.run(
@@ -74,11 +100,10 @@ class SetupMachine:
             return True
         return False
 
-    def check_region(self) -> None:
-        """The running region accepts the saved access key, has its address, and has the saved shares' recovery key."""
-        shares = [path.read_text() for path in (self.directory / "shares").iterdir()]
+    def check_region(self, shares: list[str]) -> None:
+        """The running region accepts the saved access key, has its address, and has the recovery key of `shares`."""
         [key] = {re.findall(r"recovery key (\w+)", share)[0] for share in shares}
-        assert len(shares) == 5
+        assert len(shares) == 3
         assert key in self.run("recovery-key", "status")
         assert json.loads(self.run("region", "address", "show", "--json"))["Url"] == "https://kms.example.net"
 
