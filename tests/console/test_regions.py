@@ -57,6 +57,12 @@ def test_a_replica_gets_the_primarys_policy_tags_and_description(pair, browser):
     assert f"related keys in {EU} have the same material" in view.follow("Disable").warnings[0]
 
 
+def test_the_form_replicates_a_key_with_the_default_policy(pair, browser):
+    key = pair.us.create_key(multi_region=True).key_metadata.key_id
+    checked(browser.get(f"/keys/{key}").follow("Replicate").submit("Review").confirm())
+    pair.wait_for_replica(key)
+
+
 def test_a_form_of_one_region_is_refused_by_another(pair, browser):
     assert "The form has expired" in browser.post(f"/r/{EU}/keys/new").text
 

@@ -1,6 +1,5 @@
 """Replicating a multi-Region key. The API's default is a replica without the primary's policy and tags."""
 
-from dataclasses import dataclass
 from functools import partial
 
 from starlette.responses import Response
@@ -14,33 +13,12 @@ from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
-from keycluster.reports.last_use import if_allowed
+from keycluster.reports.primary_settings import PrimarySettings, read_primary
 
 SECTION = Section("Replicas", "/keys")
 
 
-@dataclass(frozen=True, slots=True)
-class Primary:
-    """The primary's settings that a replica can take over. Each is None if the user may not read it."""
-
-    policy: str | None
-    tags: dict[str, str] | None
-    description: str | None
-
-
-async def _primary(page: Page) -> Primary:
-    client, key = page.client, page.path["key_id"]
-    policy = await if_allowed(client.get_key_policy(key_id=key))
-    tags = await if_allowed(client.list_resource_tags(key_id=key))
-    described = await if_allowed(client.describe_key(key_id=key))
-    return Primary(
-        policy.policy if policy else None,
-        {tag.tag_key: tag.tag_value for tag in tags.tags} if tags else None,
-        described.key_metadata.description if described else None,
-    )
-
-
-def _defaults(primary: Primary) -> dict[str, str]:
+def _defaults(primary: PrimarySettings) -> dict[str, str]:
     """Returns the form's fields for an equal replica. A policy of several lines keeps its author's layout."""
     policy = primary.policy or ""
     return {
@@ -51,7 +29,7 @@ def _defaults(primary: Primary) -> dict[str, str]:
 
 
 async def replica_form(page: Page) -> Response:
-    header, primary = await load_key_header(page), await _primary(page)
+    header, primary = await load_key_header(page), await read_primary(page.client, page.path["key_id"])
     related = header.metadata and header.metadata.multi_region_configuration
     taken = {page.region, *(each.region for each in (related and related.replica_keys) or ())}
     return page.render(
@@ -66,7 +44,7 @@ async def replica_form(page: Page) -> Response:
 @change(SECTION, "/keys/{key_id}/replicate", form=replica_form)
 async def replicate(page: Page) -> Change:
     key, region = page.path["key_id"], page.form.required("replica_region", "The region")
-    primary = await _primary(page)
+    primary = await read_primary(page.client, key)
     fields = {name: page.form.raw(name, text).strip() for name, text in _defaults(primary).items()}
     policy, description = fields["policy"], fields["description"]
     tags = parse_pairs(fields["tags"].split("\n"), "Tags")
@@ -91,7 +69,12 @@ async def replicate(page: Page) -> Change:
         description=description or None,
         tags=[Tag(tag_key=name, tag_value=value) for name, value in tags.items()] or None,
     )
-    options = {"policy": policy and "policy.json", "description": description, "tag": pair_words(tags)}
+    options = {
+        "policy": policy != primary.policy and "policy.json",
+        "description": description,
+        "no_copy_tags": tags != primary.tags,
+        "tag": pair_words(tags) if tags != primary.tags else [],
+    }
     return Change(
         "Create replica",
         impact,
@@ -103,7 +86,7 @@ async def replicate(page: Page) -> Change:
     )
 
 
-def _risks(page: Page, primary: Primary, policy: str, tags: dict[str, str]) -> tuple[str, ...]:
+def _risks(page: Page, primary: PrimarySettings, policy: str, tags: dict[str, str]) -> tuple[str, ...]:
     wider = "Somebody whom the primary denies may be able to decrypt its ciphertexts with the replica."
     risks = []
     if not policy:

@@ -8,6 +8,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
@@ -54,12 +55,14 @@ def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> Replic
     tags = checked_tags(request.tags or ())
     if request.policy is not None:
         check_new_policy(call, request.policy)
+    # A key stores the default policy as None, and the replica's region compares its new key with this request (M11).
+    is_default = request.policy == default_policy(call.caller.account, call.node.region_record.partition)
     bypasses = bool(request.bypass_policy_lockout_safety_check)
     return ReplicateKey(
         request.key_id,
         request.replica_region,
         request.description or "",
-        request.policy,
+        None if is_default else request.policy,
         tags,
         bypasses,
         call.request_id,
