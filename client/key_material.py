@@ -19,9 +19,10 @@ from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.key_formats import CURVES, pkcs8
-from keycluster.cluster.key_specs import Family, KeySpec
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT, Family, KeySpec
 from keycluster.cluster.text import read_text
-from keycluster.cluster.wire.operations import ImportKeyMaterialResponse
+from keycluster.cluster.wire.errors import AccessDeniedException
+from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
 
 WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # Supports material of any length.
 AES_KEY_BYTES: Final = 32
@@ -38,6 +39,21 @@ class BadMaterial(Exception):
     def __init__(self, message: str, *, hint: str | None = None) -> None:
         super().__init__(message)
         self.hint = hint
+
+
+async def earliest_expiry(client: KeyClient, key: KeyMetadata) -> float | None:
+    """Returns when the first of the key's imported materials expires, or None if none does.
+
+    Importing a material again replaces its expiry, and only the region can tell which of them a file has.
+    """
+    expiries = [key.valid_to]
+    if key.key_spec == SYMMETRIC_DEFAULT and key.current_key_material_id:
+        with suppress(AccessDeniedException):  # `ValidTo` leaves out only the material that is pending rotation.
+            listed = await client.list_key_rotations(
+                key_id=key.arn or key.key_id, include_key_material="ALL_KEY_MATERIAL"
+            )
+            expiries += (each.valid_to for each in listed.rotations)
+    return min(filter(None, expiries), default=None)
 
 
 async def import_material(

@@ -204,6 +204,9 @@ def test_material_is_imported_and_never_shown(account, browser):
         assert secret.hex()[:40] not in f"{view.response.url}{view.response.text}"
     mac = account.client.generate_mac(key_id=done.path.split("/")[2], message=b"x", mac_algorithm="HMAC_SHA_256").mac
     assert mac == hmac.digest(secret, b"x", "sha256")
+    again, fields = browser.get(form.path), {"material": secret.hex(), "encoding": "hex"}
+    assert "material that expires" in checked(again.submit("Review", **fields), 400).text
+    assert "--expires never" in checked(again.submit("Review", never="on", **fields)).commands[0]
 
 
 def test_an_alias_is_moved_only_from_the_key_that_the_page_showed(account, browser):

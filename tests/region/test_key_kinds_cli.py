@@ -190,6 +190,15 @@ def test_rsa_encryption(desk: Desk) -> None:
     assert "can't encrypt files" in desk.ends(1, "encrypt-file", "--key", key, "message", "out")
 
 
+def test_a_repeated_import_does_not_drop_the_expiry_of_pending_material(desk: Desk) -> None:
+    bring = ("key", "import", desk.key("symmetric_default", "--origin", "external"), "--wrapping-key-spec", "rsa_2048")
+    for name in ("first", "second"):
+        Path(name).write_bytes(b"\0" + os.urandom(31))
+    desk.says(*bring, "first")
+    desk.says(*bring, "second", "--new", "--expires", "30d")
+    assert "--expires never" in desk.ends(1, *bring, "second")
+
+
 def test_an_imported_secrets_life(desk: Desk) -> None:
     """A secret is imported with an expiry, used and deleted, and only the same material restores it."""
     key, secret = desk.key("hmac_256", "--origin", "external", "--alias", "alias/imported"), os.urandom(32)
@@ -201,6 +210,9 @@ def test_an_imported_secrets_life(desk: Desk) -> None:
     [listed] = [line for line in desk.says("key", "list", "--long").splitlines() if key in line]
     for shown in (listed, desk.says("key", "describe", key)):
         assert all(word in shown for word in ("Enabled", "HMAC_256", "GENERATE_VERIFY_MAC", "EXTERNAL", expiry))
+    refusal = desk.ends(1, *bring, "--encoding", "hex")
+    assert (expiry in refusal, "--expires never" in refusal) == (True, True)
+    assert "doesn't expire" in desk.says(*bring, "--encoding", "hex", "--expires", "never")
     expected = hmac.digest(secret, b"release 1.0", "sha256")
     assert base64.b64decode(desk.says(*mac)) == expected
     Path("mac").write_text(expected[:-1].hex())

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM is 3,300 bytes, and may come with certificates.
 WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
+NEVER: Final = "never"
 
 
 def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -52,7 +53,7 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         type=_expiry,
         metavar="WHEN",
         help="when the material expires: a number of days such as 90d, or a date or time in UTC; at most 365 days "
-        "ahead (default: never)",
+        "ahead. Or `never`, the default, unless you reimport into a key with material that expires",
     )
     parser.add_argument(
         "--new",
@@ -85,20 +86,22 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
 
 
-def _expiry(text: str) -> datetime:
+def _expiry(text: str) -> datetime | str:
+    if text == NEVER:
+        return text
     if days := re.fullmatch(r"([0-9]{1,5})d", text):
         return datetime.now(UTC).replace(microsecond=0) + timedelta(days=int(days[1]))
     try:
         return moment_of(text)
     except argparse.ArgumentTypeError as error:
-        raise argparse.ArgumentTypeError(f"{error}; or a number of days, such as 90d") from None
+        raise argparse.ArgumentTypeError(f"{error}; or a number of days, such as 90d; or {NEVER}") from None
 
 
 def _import(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, import_material, material_of
+    from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, earliest_expiry, import_material, material_of
 
     content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
-    valid_to = None if options.expires is None else options.expires.timestamp()
+    valid_to = None if options.expires in (None, NEVER) else options.expires.timestamp()
 
     async def act(client: "KeyClient") -> "tuple[ImportKeyMaterialResponse, KeyMetadata]":
         key = (await client.describe_key(key_id=options.key)).key_metadata
@@ -107,6 +110,9 @@ def _import(options: argparse.Namespace, output: Output) -> None:
             raise CommandFailed(f"{options.key} has material of its own: its origin is {key.origin}", hint=hint)
         if key.key_spec not in KEY_SPECS:
             raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which this release doesn't know")
+        if options.expires is None and not options.new and (expiry := await earliest_expiry(client, key)):
+            hint = f"give --expires with that time or another, or --expires {NEVER}"
+            raise CommandFailed(f"{options.key} has material that expires at {when(expiry)}", hint=hint)
         try:
             imported = await import_material(
                 client,

@@ -7,7 +7,7 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client.key_material import BadMaterial, import_material, material_of, public_key_pem
+from keycluster.client.key_material import BadMaterial, earliest_expiry, import_material, material_of, public_key_pem
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -106,6 +106,9 @@ async def import_key(page: Page) -> Change:
         raise BadInput("The console can't import material into this key.")
     encoding = form.choice("encoding", ENCODINGS) or form.required("encoding")
     days, is_new = form.integer("days", 0, least=1, most=365), "new" in form
+    is_permanent = not days and "never" in form
+    if not (days or is_new or is_permanent) and await earliest_expiry(page.client, key):
+        raise BadInput("The key has material that expires. Enter the days, or choose to remove the expiry.")
     try:
         secret = material_of(form.required("material").encode(), KEY_SPECS[key.key_spec], encoding)
     except BadMaterial as error:
@@ -125,7 +128,7 @@ async def import_key(page: Page) -> Change:
         risks=(f"The key stops working in {days} days, unless the material is imported again.",) if days else (),
         state=(key.key_state, key.current_key_material_id),
     )
-    options = {"encoding": encoding, "expires": f"{days}d" if days else None, "new": is_new}
+    options = {"encoding": encoding, "expires": f"{days}d" if days else is_permanent and "never", "new": is_new}
     shown = command("key import", key_id, "material.txt", **options)
     facts = [("Material", f"{len(secret):,} bytes, for {key.key_spec}")]
     return Change("Import material", impact, shown, apply, done, facts=facts)
