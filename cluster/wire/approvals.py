@@ -6,7 +6,8 @@ from msgspec import Meta, Struct
 
 OFFICERS_MAX: Final = 20
 OFFICER_NAME_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.@-]{0,39}\Z"
-APPROVAL_S_MIN, APPROVAL_S_DEFAULT, APPROVAL_S_MAX = 1, 1_800, 86_400
+APPROVAL_S_MIN, APPROVAL_S_DEFAULT, APPROVAL_S_MAX = 300, 1_800, 86_400
+"""With less than the minimum, officers might be unable to approve anything, even the command that corrects it."""
 CHALLENGES_MAX: Final = 32
 """One command has a challenge for each member that it is sent to."""
 NONCE_BYTES: Final = 16
@@ -30,8 +31,8 @@ class Quorum(Struct, frozen=True, array_like=True, gc=False):
     threshold: Annotated[int, Meta(ge=0, le=OFFICERS_MAX)] = 0
     """The number of officers who must approve a command. 0 turns quorum approval off."""
     officers: Annotated[tuple[Approver, ...], Meta(max_length=OFFICERS_MAX)] = ()
-    valid_s: Annotated[int, Meta(ge=APPROVAL_S_MIN, le=APPROVAL_S_MAX)] = APPROVAL_S_DEFAULT
-    """The time from a challenge until it expires."""
+    valid_s: Annotated[int, Meta(ge=1, le=APPROVAL_S_MAX)] = APPROVAL_S_DEFAULT
+    """The time from a challenge until it expires. A stored quorum may have less than `APPROVAL_S_MIN`."""
     has_unattended_backups: bool = False
     """Whether an HSM cluster's backup needs no approval. Replacing the recovery key always does."""
 

@@ -74,8 +74,8 @@ def test_commands_wait_for_approval_and_stay_visible(tmp_path, request):
     last = json.loads(machines.endpoints.read_text())["access_key_id"]
     refusal = machines.run("access-key", "deactivate", last, *daily, status=1)
     assert re.search("(?s)^warning: This is the last access key.*The last active", refusal)
-    hasty = machines.run("region", "quorum", "set", *officer_options(tmp_path), "--valid-for", "30", status=1)
-    assert hasty.startswith("warning: --valid-for is in seconds")
+    hasty = machines.run("region", "quorum", "set", *officer_options(tmp_path), "--valid-for", "299", status=2)
+    assert "--valid-for must be 300 to" in hasty
     machines.run("access-key", "deactivate", last)
     machines.stop("n")
     machines.endpoints = tmp_path / "new.json"

@@ -55,7 +55,6 @@ from keycluster.node.system.environment import RealClock, RealEntropy
 
 KEY_QUESTION: Final = "Passphrase of your officer's key"
 
-APPROVAL_S_WARNED = 300
 """Officers can hardly receive, read and sign a request in less time."""
 
 
@@ -94,12 +93,6 @@ def read_quorum(options: argparse.Namespace, *, has_unattended_backups: bool = F
         check_quorum(quorum)
     except ApprovalFailed as error:
         raise CommandFailed(str(error), status=2) from None
-    if valid_s < APPROVAL_S_WARNED and not options.json:  # With --json, standard error holds only the error object.
-        print(
-            f"warning: --valid-for is in seconds. Officers will have only {valid_s} s to approve a command, even the "
-            "one that corrects this",
-            file=sys.stderr,
-        )
     return quorum
 
 

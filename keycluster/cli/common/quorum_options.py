@@ -42,7 +42,10 @@ def add_quorum_options(parser: argparse.ArgumentParser) -> None:
         help="an officer's name and public key (repeatable)",
     )
     parser.add_argument(
-        "--valid-for", type=int, metavar="SECONDS", help="the time that officers have to approve (default: 1800)"
+        "--valid-for",
+        type=int,
+        metavar="SECONDS",
+        help="the time that officers have to approve: 300 to 86400 (default: 1800)",
     )
 
 
