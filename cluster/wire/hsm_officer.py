@@ -144,6 +144,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     """The state of the member's backups. None before link version 4."""
     device_keys: DeviceKeyState = field(default_factory=DeviceKeyState)
     """Empty before link version 5."""
+    key_files_on_data_disk: tuple[str, ...] = ()
+    """The files with which the thief of the member's data disk could unseal it. Empty before link version 6."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):

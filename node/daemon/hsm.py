@@ -32,6 +32,7 @@ from keycluster.node.seals.source import seal_warning
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.known_addresses import keep_addresses
+from keycluster.node.system.placement import key_files_on_data_disk
 from keycluster.node.system.variables import NodeVariables
 
 STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
@@ -81,7 +82,8 @@ def _run(config: HsmConfig, path: Path, environment: Environment, variables: Nod
         raise CommandFailed(str(error)) from None
     try:
         node = HsmNode(config, environment=environment, secrets=secrets, store=store, open_store=open_archive)
-        monitor = SealMonitor(config, path, disk)
+        monitor = SealMonitor(config, path, disk, find_key_files=key_files_on_data_disk)
+        node.members.key_files_on_data_disk = lambda: monitor.key_files
         file = SealedContent(content, seal, data=config.data, disk=disk, entropy=environment.entropy)
         record = partial(_log_seal_change, node, environment.clock)
         node.extra_actors += SealServer(monitor, file, entropy=environment.entropy, record=record).actors()

@@ -88,6 +88,8 @@ class MembershipCommands:
         self.me: MemberIdentity = sharing.me
         self.counts = ObjectCounts(sharing)
         self.expiries = ClientExpiries(sharing)
+        self.key_files_on_data_disk: Callable[[], tuple[str, ...]] = tuple
+        """The process that has unsealed the node replaces this."""
         self._sharing = sharing
         self._others = others
         self._attempts = attempts
@@ -209,6 +211,7 @@ class MembershipCommands:
             store_warning=self._upkeep.warning() or "",
             is_suspended=self.is_suspended,
             time=now,
+            key_files_on_data_disk=self.key_files_on_data_disk(),
         )
 
     async def change(self, fact: Fact) -> Spread:

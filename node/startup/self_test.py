@@ -22,8 +22,7 @@ from keycluster.cluster.environment import Bucket
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.admin import NodeInspection, PeerDial
 from keycluster.node.config import NODE_TABLES, NodeConfig, load_config, write_config
-from keycluster.node.seals.command_files import plain_files
-from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.settings.seals import SealConfig
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup import systemd
 from keycluster.node.startup.checks import check_startup
@@ -33,7 +32,7 @@ from keycluster.node.startup.program import try_program
 from keycluster.node.startup.service import boot_paths
 from keycluster.node.system.installation import installed_release
 from keycluster.node.system.mounts import require_mount
-from keycluster.node.system.placement import is_on_machine, share_disk
+from keycluster.node.system.placement import is_on_machine, key_files_on_data_disk
 from keycluster.node.system.variables import RELOADED, NodeVariables, loses_address
 
 INSPECT_EVERY_S: Final = 30.0
@@ -149,9 +148,7 @@ class Inspector:
                 start_unchecked=tuple(one.text for one in findings if one.is_skipped),
                 start_advice=tuple(one.text for one in findings if one.kind == "warning" and not one.is_risk),
                 installed_release=installed_release(),
-                key_files_on_data_disk=tuple(
-                    str(path) for seal in seals.each for path in _exposed_files(seal, running.data)
-                ),
+                key_files_on_data_disk=key_files_on_data_disk(seals, running.data),
                 trail_on_machine=self._is_on_machine(trail),
                 archive_on_machine=self._is_on_machine(archive),
                 clear_shares=remaining_shares(self._start.config_file),
@@ -208,13 +205,3 @@ class Inspector:
                 settings[str(systemd.FSTAB)] = {place: entries.get(place) for place in places}
                 settings[start.service] = systemd.unit_settings(start.service)
         return settings
-
-
-def _exposed_files(seal: SealConfig, data: Path) -> list[Path]:
-    """Returns the files that hold the seal's secret, if all are on the data disk. Raises OSError."""
-    files = []
-    if seal.kind is SealKind.COMMAND:
-        files = plain_files(seal)
-    elif seal.kind is SealKind.KEY_FILE and seal.path is not None and seal.path.exists():
-        files = [seal.path]
-    return files if all(not path.is_fifo() and share_disk(path, data) for path in files) else []

@@ -5,7 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from keycluster.node.seals.command_files import plain_files
 from keycluster.node.seals.volatile import device_of, mount_of
+from keycluster.node.settings.seals import SealConfig, SealKind
 
 BLOCK_DEVICES: Final = Path("/sys/dev/block")
 _NETWORK_FILE_SYSTEMS: Final = frozenset(
@@ -38,6 +40,21 @@ def is_on_machine(path: Path) -> bool:
 def share_disk(one: Path, other: Path) -> bool:
     """Whether the paths are on one file system, or in partitions or volumes of one disk. Raises OSError."""
     return not _disks(one).isdisjoint(_disks(other))
+
+
+def key_files_on_data_disk(seals: SealConfig, data: Path) -> tuple[str, ...]:
+    """Returns the files with which the thief of a node's data disk could unseal it. Raises OSError."""
+    return tuple(str(path) for seal in seals.each for path in _exposed_files(seal, data))
+
+
+def _exposed_files(seal: SealConfig, data: Path) -> list[Path]:
+    """Returns the files that hold the seal's secret, if all are on the data disk. Raises OSError."""
+    files = []
+    if seal.kind is SealKind.COMMAND:
+        files = plain_files(seal)
+    elif seal.kind is SealKind.KEY_FILE and seal.path is not None and seal.path.exists():
+        files = [seal.path]
+    return files if all(not path.is_fifo() and share_disk(path, data) for path in files) else []
 
 
 def _disks(path: Path) -> set[str]:

@@ -1,6 +1,7 @@
 """docs/hsm/key-store.md and device.md, with real members and a real region.
 
 Each machine is a directory and a loopback port. The test starts the members in systemd's place, and changes no owners.
+A key file stands in for Tang, which `runbook/test_hsm_cluster_lost.py` uses.
 """
 
 import re
@@ -21,6 +22,7 @@ from tests.support.waiting import wait_for
 
 PAGE = "hsm/key-store.md"
 START = "systemctl enable --now keycluster-hsm"
+TANG, TANG_FILE = "tang:http://tang.example.net", "/etc/keycluster-hsm/tang-tang.example.net.jwe"
 RESTART = "systemctl restart keycluster-hsm"
 
 
@@ -55,7 +57,9 @@ class Reader:
         names |= {"/var/lib/keycluster-hsm/": f"{machine}/"} | self.names
         for shown, real in names.items():
             command = command.replace(shown, real)
-        printed = self._type(re.sub(CLUSTER_ID, self._cluster, command))
+        printed = self._type(re.sub(CLUSTER_ID, self._cluster, command).replace(TANG, "key-file"))
+        if TANG in command:
+            printed = f"wrote {TANG_FILE}\n{printed}"
         if "hsm init" in command:
             self._password, self._cluster = (re.search(each, printed)[0] for each in (PASSWORD, CLUSTER_ID))
         for shown, real in names.items():
@@ -86,6 +90,8 @@ def test_a_tenant_gets_from_nothing_to_a_backed_up_key(tmp_path):
         assert f"these {count} commands" in (ROOT / "docs" / PAGE).read_text()
         round_trip = "echo hello | keycluster data encrypt --key alias/payments | keycluster data decrypt"
         assert reader.run(round_trip, "workstation") == "hello\n"
+        status = reader.run("keycluster hsm status --tenant tenant/", "workstation")
+        assert all(f"hsm-{az}: the seal's key file /root/{az}/seal.key is on" in status for az in "abc"), status
 
 
 @pytest.mark.nightly

@@ -175,6 +175,8 @@ json.dump({name: file[name] for name in ("regions", "ca_file")}, open("endpoints
     site["d"].run(
         """
         keycluster config template hsm.toml | sed s/hsm-a.example/d.example/ > /etc/keycluster-hsm/hsm.toml
+        head -c 32 /dev/urandom | base64 | sudo -u keycluster-hsm \\
+            sh -c 'clevis encrypt tang "$0" -y > /etc/keycluster-hsm/tang.jwe' '{"url": "http://tang.example.net"}'
         install -d -o keycluster-hsm /srv/officer
         cd /
         printf 'a long passphrase\\n' | sudo -u keycluster-hsm \\

@@ -74,6 +74,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
         print("", *state_lines(responses), sep="\n")
         _print_stores(members)
+        _print_key_files(members)
         _print_skews(skews)
         for warning in expiring:
             print(f"warning: {warning}")
@@ -95,6 +96,16 @@ def _print_stores(members: Sequence[Mapping[str, Any]]) -> None:
     for member in members:
         if member.get("StoreWarning"):
             print(printable(f"warning: {member['Node']}: {member['StoreWarning']}"))
+
+
+def _print_key_files(members: Sequence[Mapping[str, Any]]) -> None:
+    for member in members:
+        for path in member.get("KeyFilesOnDataDisk", ()):
+            text = (
+                f"the seal's key file {path} is on the data disk, so whoever gets that disk gets every key. Replace "
+                "that seal with `keycluster seal change`, and erase the file"
+            )
+            print(printable(f"warning: {member['Node']}: {text}"))
 
 
 def _print_skews(skews: Mapping[NodeId, int]) -> None:
@@ -155,6 +166,7 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},
         "StoreVerified": response.store_verified / SECOND or None,
         "StoreWarning": response.store_warning,
+        "KeyFilesOnDataDisk": list(response.key_files_on_data_disk),
     }
     if response.counts:
         value["Counts"] = {kind.title().replace("_", ""): count for kind, count in response.counts.items()}
