@@ -184,7 +184,7 @@ def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
         stop_loads()
         print({name: load.rounds for name, load in loads.items()}, "rounds")
         assert not {name: load.failure for name, load in loads.items() if load.failure}
-        assert link_versions(cluster) == [5, 5, 5]
+        assert link_versions(cluster) == [6, 6, 6]
 
         assert cluster.officer(NEW, "user", "revoke", serial)["Missing"] == []
         refused = ApplicationLoad(old, "refused", tmp_path)
