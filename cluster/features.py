@@ -698,6 +698,16 @@ REGISTERED_ISSUERS: Final = Feature(
     summary="A new policy is rejected if a restriction relies on a claim of an issuer that isn't registered.",
     fix="rejection of a Deny with a mistyped issuer",
 )
+RECOVERY_AS_ROLLBACK: Final = Feature(
+    since=7,
+    summary="A region that is recovered from a node that lacks writes keeps applications out, also without an archive.",
+    details="NoteRollback with an empty timeline",
+)
+NODE_LISTS: Final = Feature(
+    since=7,
+    summary="A node lists the region's nodes in its audit directory, so that a bill notices an absent node's files.",
+    details="the audit trail's files `keycluster/nodes/REGION_NODE.json`",
+)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""
