@@ -259,7 +259,7 @@ async def test_an_emptied_archive_is_found_before_its_check_is_due(tmp_path, s3)
 
 
 async def test_a_rolled_back_region_is_sent_to_its_archive(tmp_path):
-    archive = ArchiveConfig(tmp_path / "archive", strict=True)
+    archive = ArchiveConfig(tmp_path / "archive")
     async with patient_region(tmp_path, adjust=lambda config: replace(config, archive=archive)) as patient:
         region, data = patient.region, patient.region.config("n0").data
         await patient.run(f"recovery-key create --shares 1/1 --shares-to {tmp_path}/shares")
@@ -529,7 +529,7 @@ async def test_state(tmp_path):
         await patient.finds("state", "keycluster region confirm-restore")
         await patient.run("status")
         assert "not ready for applications" in patient.output.splitlines()[0]
-        await patient.run("region confirm-restore")
+        await patient.run("region confirm-restore --without-trail")
         await patient.run("status")
         assert "not ready" not in patient.output
         await patient.finds("state", "keycluster region confirm-time")
