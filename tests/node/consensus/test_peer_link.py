@@ -105,7 +105,7 @@ def test_both_ends_agree_on_the_newest_version_that_both_speak(drawn: tuple[int,
 
 def test_a_newer_hello_may_have_more_members() -> None:
     """A node of this release greets one of the next."""
-    newer = msgspec.msgpack.encode([1, [1, 2], "us-east-1", "n2", None, [1, 2], "something new"])
+    newer = msgspec.msgpack.encode([1, [1, 2], "us-east-1", "n2", None, [1, 2], None, "something new"])
     assert decode_opening(newer, region="us-east-1", versions=KNOWN) == Hello(
         Versions(1, 2), "us-east-1", NodeId("n2"), None, LeaseTiming(1, 2)
     )

@@ -26,6 +26,8 @@ from tests.support.key_machine import KeyMachine
 
 NOBODY_BEFORE = ClusterTime(0)
 
+OF_EVERY_COMMAND = {Table.CLOCK: {}, Table.TERMS: {}}
+
 
 def file(number: int, account: str = ACCOUNT, **fields: Any) -> AnnouncedFile:
     made = AnnouncedFile(
@@ -97,11 +99,11 @@ def test_repeated_steps_change_nothing() -> None:
     rows, first = region.rows(), region.begun()
     region.pass_time(60)
     region.does(begin(), EndDigest(ACCOUNT, ClusterTime(first.end + SECOND), b"h" * 32, b"s"))
-    assert {**region.rows(), Table.CLOCK: {}} == {**rows, Table.CLOCK: {}}
+    assert region.rows() | OF_EVERY_COMMAND == rows | OF_EVERY_COMMAND
     region.does(end(first))
     rows = region.rows()
     region.does(end(first), begin(first.end))
-    assert {**region.rows(), Table.CLOCK: {}} == {**rows, Table.CLOCK: {}}
+    assert region.rows() | OF_EVERY_COMMAND == rows | OF_EVERY_COMMAND
 
 
 def test_digest_that_cannot_be_stored_begins_anew() -> None:
@@ -155,9 +157,9 @@ def test_first_key_stays() -> None:
 def test_malformed_commands_are_refused(body: CommandBody) -> None:
     """They leave no rows behind."""
     region = Region()
-    before = region.rows().keys()
+    before = region.rows() | OF_EVERY_COMMAND
     assert region.code(body, caller=region.region_speaks) == "ValidationException"
-    assert region.rows().keys() == before
+    assert region.rows() | OF_EVERY_COMMAND == before
 
 
 def test_region_in_version_1_knows_none_of_this() -> None:
