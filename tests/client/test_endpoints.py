@@ -104,9 +104,16 @@ def test_addresses_are_split_or_refused(text: str) -> None:
 
 
 def test_a_misspelt_key_gets_one_warning(tmp_path, caplog):
-    (tmp_path / "endpoints.json").write_text(json.dumps(FILE | {"RoleArn": "hidden"}))
+    (tmp_path / "endpoints.json").write_text(json.dumps(FILE | {"SessionName": "hidden"}))
     for _ in range(2):
         read_endpoints(tmp_path)
     assert caplog.messages == [
-        f"{tmp_path / 'endpoints.json'}: the unknown key 'RoleArn' is ignored; did you mean 'role_arn'?"
+        f"{tmp_path / 'endpoints.json'}: the unknown key 'SessionName' is ignored; did you mean 'role_session_name'?"
     ]
+
+
+@pytest.mark.parametrize("name", ["RoleArn", "role-arn", "role", "ROLE_ARN", "roel_arn"])
+def test_a_misspelt_role_is_an_error(tmp_path, name):
+    (tmp_path / "endpoints.json").write_text(json.dumps(FILE | {name: "hidden"}))
+    with pytest.raises(ValueError, match=f"endpoints.json: unknown key '{name}'; did you mean 'role_arn'"):
+        read_endpoints(tmp_path)
