@@ -6,8 +6,6 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from keycluster.client.key_client import KeyClient
-from keycluster.cluster.authorisation.policy import default_policy
-from keycluster.cluster.types import AccountId
 from keycluster.reports.last_use import if_allowed
 
 
@@ -18,22 +16,18 @@ class PrimarySettings:
     policy: str | None
     tags: dict[str, str] | None
     description: str | None
-    has_default_policy: bool
+    arn: str | None
 
 
 async def read_primary(client: KeyClient, key: str) -> PrimarySettings:
     policy = await if_allowed(client.get_key_policy(key_id=key))
     tags = await if_allowed(client.list_resource_tags(key_id=key))
     described = await if_allowed(client.describe_key(key_id=key))
-    is_default = False
-    if policy and described and described.key_metadata.arn:
-        _, partition, _, _, account, _ = described.key_metadata.arn.split(":")
-        is_default = policy.policy == default_policy(AccountId(account), partition)
     return PrimarySettings(
         policy.policy if policy else None,
         {tag.tag_key: tag.tag_value for tag in tags.tags} if tags else None,
         described.key_metadata.description if described else None,
-        is_default,
+        described.key_metadata.arn if described else None,
     )
 
 
