@@ -1423,7 +1423,7 @@ class Operations(Calls):
         no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
-        """Reports the account's calls, key-hours and costs by month (paginated). Poll while `status.is_running`."""
+        """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
         request = trail.GetUsageRequest(month=month, limit=limit, marker=marker, no_summaries=no_summaries)
         return await self._call(_GET_USAGE, request, timeout)
 

@@ -1441,7 +1441,7 @@ class SyncOperations(BlockingMethods[Operations]):
         no_summaries: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
-        """Reports the account's calls, key-hours and costs by month (paginated). Poll while `status.is_running`."""
+        """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
         return self._run(
             lambda client: client.get_usage(
                 month=month, limit=limit, marker=marker, no_summaries=no_summaries, timeout=timeout

@@ -163,6 +163,8 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     Absent if that is unknown: before region version 5, and with `own_files_only`."""
     slowest_node: str | None = None
     """The node whose deliveries limit `complete_until`."""
+    accounts: tuple[str, ...] = ()
+    """The accounts whose trails were searched. That of `000000000000` has the region's custody changes."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):
@@ -223,6 +225,8 @@ class MonthUsage(Shape, frozen=True, kw_only=True):
     key_hours: int
     cost: str | None = None
     """The bill's total."""
+    is_incomplete: bool = False
+    """Whether the month has `omissions`."""
 
 
 class BillLine(Shape, frozen=True, kw_only=True):
@@ -252,6 +256,8 @@ class GetUsageResponse(Shape, frozen=True, kw_only=True):
     next_marker: str | None = None
     unreadable_files: int = 0
     """The number of damaged files, whose calls are missing."""
+    omissions: tuple[str, ...] = ()
+    """The calls that the month lacks, or may lack. Unless this is empty, the numbers and the bill may be too low."""
 
 
 class VerifyTrailRequest(Shape, frozen=True, kw_only=True):

@@ -29,10 +29,12 @@ from keycluster.cluster.wire.errors import (
     error_of,
 )
 from keycluster.cluster.wire.trail import ReportStatus
+from keycluster.node.audit import gaps
 from keycluster.node.audit.lookup_messages import (
     HELPER,
     MERGE_HELPER,
     VERIFICATION,
+    Completeness,
     CountUsage,
     Failed,
     Finished,
@@ -190,7 +192,7 @@ class TrailLookup:
         if search.previous_node not in ("", node):  # Retryable, so the client fails over until it reaches that node.
             raise KMSInternalException(f"This search continues only at node {search.previous_node}.")
         if own_files_only:  # The other nodes' reports are about files that this node can't read.
-            search = replace(search, completeness=replace(search.completeness, slowest=None))
+            search = replace(search, completeness=replace(search.completeness, slowest=None), own_files_only=True)
         result, arrived = PendingReply[Reply](), trio.current_time()
         async with self._lock(search.account, "search"):  # With one search of each in the queue, accounts alternate.
             await self._send_search.send((search, arrived, result))
@@ -225,6 +227,9 @@ class TrailLookup:
         own_files_only = self._own_files_only()
         if isinstance(question, Verify) and own_files_only:  # Other nodes' files would be reported as missing.
             raise OperationNotPermittedException(OWN_FILES_TEXT)
+        if isinstance(question, CountUsage) and own_files_only:
+            known = (gaps.own_files_only(self._config.node), *question.completeness.gaps)
+            question = replace(question, completeness=Completeness(gaps=known))
         name, days = _name_of(question), _days_of(question)
         report = self._reports[name] = self._reports.pop(name, _Report(days))  # Now the most recently used.
 

@@ -19,6 +19,8 @@ REMOVED: Final = "removed"
 FOR_AGE: Final = "keep_days"
 FOR_SPACE: Final = "keep_bytes"
 MINUTE_FORMAT: Final = "%Y%m%dT%H%M"
+NOTES_BYTES_MAX: Final = 64 << 20
+"""Maximum size of a notes file. It keeps every account's newest note, and this is enough for 80,000 accounts."""
 _LABEL: Final = "keycluster/removal/1"
 """Domain separation from digest signatures, whose first line is a time."""
 

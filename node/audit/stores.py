@@ -2,14 +2,26 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStore
+from keycluster.cluster.schema.records import StateReader
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
+from keycluster.node.audit.node_lists import NodeListWriter
 from keycluster.node.audit.retention import Retention, SigningKey
+from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 from keycluster.node.object_stores.directory_store import DirectoryStore
 
 OBJECTS_FOLDER = "objects"
+
+
+class AuditStore(NamedTuple):
+    store: ObjectStore
+    actors: tuple[ActorSpec, ...] = ()
+    """They maintain a directory."""
+    early_removal: Callable[[], str | None] = lambda: None
+    """`Retention.warning`."""
 
 
 def place_of(objects: Path | Bucket | None) -> TrailPlace:
@@ -22,19 +34,21 @@ def place_of(objects: Path | Bucket | None) -> TrailPlace:
 def object_store(
     config: NodeConfig,
     environment: Environment,
+    state: Callable[[], StateReader],
     *,
     signing_key: SigningKey | None = None,
     proven_time: Callable[[], int] | None = None,
-) -> tuple[ObjectStore, Retention | None]:
-    """Returns the store and, for a directory, its retention. Raises `ObjectStoreUnfit`."""
+) -> AuditStore:
+    """Raises `ObjectStoreUnfit`."""
     audit = config.audit
     if isinstance(audit.objects, Bucket):
-        return environment.open_bucket(audit.objects), None
+        return AuditStore(environment.open_bucket(audit.objects))
     folder = audit.objects or config.data / OBJECTS_FOLDER
     disk = environment.objects_disk or environment.audit_disk
+    owner = f"{config.region}_{config.node}"
     retention = Retention(
         folder,
-        owner=f"{config.region}_{config.node}",
+        owner=owner,
         disk=disk,
         clock=environment.clock,
         keep_days=audit.keep_days,
@@ -44,4 +58,9 @@ def object_store(
         signing_key=signing_key,
         proven_time=proven_time,
     )
-    return DirectoryStore(folder, disk), retention
+    node_list = NodeListWriter(folder, owner=owner, disk=disk, state=state)
+    actors = (
+        ActorSpec("audit retention", retention.run, OnFailure.RESTART),
+        ActorSpec("audit node list", node_list.run, OnFailure.RESTART),
+    )
+    return AuditStore(DirectoryStore(folder, disk), actors, retention.warning)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.main import main
+from keycluster.node.audit.node_lists import NODE_LISTS
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, arn, record
 
@@ -44,7 +45,7 @@ def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -
         f"2025-12-05T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
         f"2025-12-04T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
     ]
-    assert said.startswith("keycluster: there are more than 2 records; see --limit\nkeycluster: The searched files end")
+    assert said.startswith("keycluster: there are more than 2 records; see --limit\nkeycluster: Searched only account")
     assert run("audit", "query", trail, "--refused") == 0
     printed, said = capsys.readouterr()
     assert [line.isprintable() for line in printed.splitlines()] == [True, True]
@@ -151,6 +152,27 @@ def test_usage_as_csv_has_no_formulas(trail: Path, tmp_path: Path, capsys: pytes
         ("charge", "'=1+1", "4", "2.00"),
         ("charge", "keys", "734", "0.99"),
     ]
+
+
+def test_a_bill_needs_every_nodes_directory(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """That of an idle node has only its node list."""
+    for folder, node in ((trail, "n1"), (tmp_path / "idle", "n2")):
+        (folder / NODE_LISTS).mkdir(parents=True)
+        (folder / NODE_LISTS / f"us-east-1_{node}.json").write_text('{"n1":{"admitted":1},"n2":{"admitted":2}}')
+    words = ["--account", ACCOUNT, "--month", "2025-12"]
+    assert run("usage", trail, *words) == 1
+    printed, said = capsys.readouterr()
+    assert "Decrypt    4" in printed
+    assert "incomplete: Calls at node n2 are missing" in said
+    assert run("audit", "query", trail) == 0
+    assert "incomplete: Calls at node n2 are missing" in capsys.readouterr().err
+    assert run("usage", trail, tmp_path / "idle", *words) == 0
+    assert run("usage", tmp_path / "idle", *words) == 2
+
+
+def test_a_search_of_files_without_the_keys_account(trail: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("audit", "query", trail, "--key", arn("11111111-2222-4333-8444-555555555555", "200000000001")) == 0
+    assert "incomplete: Calls with this key are missing: only the trail of its account" in capsys.readouterr().err
 
 
 def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

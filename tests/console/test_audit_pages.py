@@ -1,11 +1,14 @@
 """The Audit and Usage pages."""
 
 import json
+from datetime import UTC, datetime
 from urllib.parse import parse_qs, urlsplit
 
+import msgspec
 import pytest
 
 from keycluster import errors
+from keycluster.node.audit.removals import FOR_SPACE, MINUTE_FORMAT, REMOVED, Removal
 from tests.support.policy_region import allow, deny, policy
 from tests.support.region.delivered_events import delivered
 from tests.support.waiting import wait_for
@@ -98,6 +101,23 @@ def test_usage_and_verification(used):
     assert f"{key.key_id},Encrypt," in browser.get("/usage/export?by=key").response.text
     assert len(browser.get("/usage/export?by=month").response.text.splitlines()) == 13
     wait_for(lambda: "Problems 0" in browser.get("/audit/verification").text)
+
+
+def test_removed_records_make_a_bill_and_a_search_incomplete(site):
+    account, now = site.new_account(), datetime.now(UTC)
+    minute = f"{now:{MINUTE_FORMAT}}"
+    note = Removal(
+        time=now.isoformat(), reason=FOR_SPACE, files=1, bytes=1, first=minute, last=minute, account=account.id
+    )
+    (notes := site.region.folder / "objects" / REMOVED).mkdir(exist_ok=True)
+    (notes / "us-east-1_other.jsonl").write_bytes(msgspec.json.encode(note))
+    browser = site.log_in(account.root)
+    wait_for(lambda: "retention has deleted audit files" in browser.get("/usage").text)
+    for by in ("key", "operation", "month"):
+        assert "-incomplete-" in browser.get(f"/usage/export?by={by}").response.headers["content-disposition"]
+    text = browser.get("/audit").text
+    assert "retention has deleted audit files" in text
+    assert f"Searched only account {account.id}. Records are delivered until" in text
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,7 @@ def test_a_node_with_its_own_files_says_so(tmp_path):
             machines.until_serves("b1", "learner")
             assert client.lookup_events().own_files_only
             assert client.get_usage().status.own_files_only
+            assert "Calls at other nodes are missing" in wait_for(lambda: client.get_usage().omissions)[0]
             with pytest.raises(errors.OperationNotPermittedException, match="same bucket or directory"):
                 client.verify_trail()
     finally:

@@ -9,7 +9,7 @@ DECLARATIONS: Final = (
     read(
         native_operation(
             "GetUsage",
-            "Reports the account's calls, key-hours and costs by month (paginated). Poll while `status.is_running`.",
+            "Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`.",
             action="keycluster:GetUsage",
         ),
         recorded=("month",),

@@ -12,11 +12,20 @@ from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.progress import file_progress
 from keycluster.cli.common.trail_files import MISTAKEN, open_sources, readings
+from keycluster.client.trail_search import usage_omissions
 from keycluster.cluster.wire.trail import GetUsageResponse, KeyUsage
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Line
 from keycluster.node.audit_tools.reading.scratch import ScratchFailed
-from keycluster.node.audit_tools.reading.usage import BilledTrail, CallCount, Key, KeyHours, Usage, count_usage
+from keycluster.node.audit_tools.reading.usage import (
+    BilledTrail,
+    CallCount,
+    Key,
+    KeyHours,
+    Usage,
+    count_usage,
+    damaged_files,
+)
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -31,8 +40,8 @@ class Report(NamedTuple):
     remarks: list[str]
     unreadable: dict[str, str]
     """The reason for each unreadable file, by location."""
-    unreadable_files: int
-    """Their number. A node reports only this."""
+    omissions: list[str]
+    """The calls that the bill lacks, or may lack."""
 
 
 def count_files(options: argparse.Namespace) -> Report:
@@ -48,14 +57,8 @@ def count_files(options: argparse.Namespace) -> Report:
             raise CommandFailed(str(error)) from None
         except OSError as error:
             raise CommandFailed(reason(error), status=MISTAKEN) from None
-    damage = [f"{len(reading.unreadable)} files can't be read, so their records aren't counted"]
-    return Report(
-        usage,
-        None,
-        [*(damage if reading.unreadable else ()), *usage.remarks()],
-        reading.unreadable,
-        len(reading.unreadable),
-    )
+    damage = [damaged_files(len(reading.unreadable))] if reading.unreadable else []
+    return Report(usage, None, list(usage.remarks()), reading.unreadable, [*usage.omissions, *damage])
 
 
 def fetch_usage(options: argparse.Namespace) -> Report:
@@ -72,11 +75,9 @@ def fetch_usage(options: argparse.Namespace) -> Report:
         f"node {status.node} counted its region's delivered files at {_moment(status.computed_at):%Y-%m-%d %H:%M UTC}",
         *report.remarks,
     ]
-    if status.own_files_only:
-        remarks.insert(0, f"calls at other nodes are missing: node {status.node} reads only its own audit files")
     lines = [Line(one.item, one.quantity, one.unit, one.free, one.price, Decimal(one.amount)) for one in report.bill]
     bill = None if report.currency is None else Bill(report.currency, lines, without_price=0)
-    return Report(_usage_of(account, Month.parse(report.month), keys), bill, remarks, {}, report.unreadable_files)
+    return Report(_usage_of(account, Month.parse(report.month), keys), bill, remarks, {}, usage_omissions(report))
 
 
 async def _all_pages(

@@ -95,7 +95,7 @@ def parse_place(text: str) -> "Path | Bucket":
 @contextmanager
 def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
     """Opens the trail locations. Raises CommandFailed if one has no trail, because an empty result would mislead."""
-    from keycluster.node.audit_tools.reading.sources import SourceFailed, folders_in
+    from keycluster.node.audit_tools.reading.sources import ROOT, SourceFailed, folders_in
 
     found: list[Source] = []
     for folder in (place for place in places if isinstance(place, Path)):
@@ -106,6 +106,8 @@ def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
             )
         found += (root for root in roots if root not in found)
     buckets = [place for place in places if not isinstance(place, Path)]
+    if not buckets and not any(any(source.folders([ROOT])) for source in found):
+        raise _no_trail(places[0])
     try:
         with _open_buckets(buckets) if buckets else nullcontext(()) as others:
             yield [*found, *others]

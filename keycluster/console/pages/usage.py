@@ -6,6 +6,7 @@ from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.client.trail_search import usage_omissions
 from keycluster.cluster.wire.trail import KeyUsage
 from keycluster.console.csv_export import csv_response
 from keycluster.console.failures import attempt
@@ -30,6 +31,7 @@ async def usage(page: Page) -> Response:
         "usage/report.html" if page.is_fragment else "usage/index.html",
         failure=outcome.failure,
         report=report,
+        omissions=usage_omissions(report) if report else (),
         command=cli("audit", "usage", month=report and report.month),
     )
 
@@ -43,9 +45,16 @@ async def export(page: Page) -> Response:
     name, cost = f"usage-{page.caller.account}", f"cost ({report.currency})" if report.currency else "cost"
     if report.status.own_files_only:
         name += f"-only-node-{report.status.node}"
+    if usage_omissions(report) or (by == "month" and any(one.is_incomplete for one in report.months)):
+        name += "-incomplete"
     if by == "month":
-        months = ((one.month, one.calls, one.refused, one.key_hours, _amount(one.cost)) for one in report.months)
-        return csv_response(f"{name}-months.csv", ("month", "calls", "refused", "key-hours", cost), months)
+        months = (
+            (one.month, one.calls, one.refused, one.key_hours, _amount(one.cost), "yes" if one.is_incomplete else "")
+            for one in report.months
+        )
+        return csv_response(
+            f"{name}-months.csv", ("month", "calls", "refused", "key-hours", cost, "incomplete"), months
+        )
     if by == "operation":
         operations = ((one.operation, one.calls, one.refused, _amount(one.cost)) for one in report.operations)
         header = ("operation", "calls", "refused", cost)

@@ -12,13 +12,11 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from msgspec import Struct
 
 from keycluster.node.audit.digests.content import TIME_FORMAT
-from keycluster.node.audit.removals import MINUTE_FORMAT, REMOVED, Removal, string_to_sign
+from keycluster.node.audit.removals import MINUTE_FORMAT, NOTES_BYTES_MAX, REMOVED, Removal, string_to_sign
 from keycluster.node.audit_tools.checking.digest_files import is_signature
 from keycluster.node.audit_tools.reading.sources import FileTooLarge, Source, Span
 
 EARLIEST: Final = datetime.min.replace(tzinfo=UTC)
-NOTES_BYTES_MAX: Final = 64 << 20
-"""Maximum size of a notes file. It keeps every account's newest note, and this is enough for 80,000 accounts."""
 ALL_ACCOUNTS: Final = ""
 _MINUTE: Final = timedelta(minutes=1)
 

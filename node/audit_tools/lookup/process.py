@@ -20,7 +20,6 @@ from keycluster.cluster.wire.errors import (
     KMSInternalException,
     OperationNotPermittedException,
 )
-from keycluster.cluster.wire.trail import GetUsageResponse
 from keycluster.node.audit.lookup_messages import (
     VERIFICATION,
     CountUsage,
@@ -164,18 +163,12 @@ class Worker:
             return Failed(OperationNotPermittedException.code, PRICES_TEXT, str(error))
         sources, progress = [self._open(task.store)], ReportProgress()
         trail = BilledTrail(sources, asked.account, progress, task.region, not asked.no_summaries, progress.expects)
+        now = datetime.fromtimestamp(asked.now, UTC)
         with open_scratch() as scratch:
-            for name, part in usage_report(trail, scratch, now=datetime.fromtimestamp(asked.now, UTC), prices=prices):
-                if progress.unreadable and isinstance(part, GetUsageResponse):
-                    remark = f"{progress.unreadable:,} files can't be read: their calls are missing"
-                    _send_part(
-                        name,
-                        msgspec.structs.replace(
-                            part, remarks=(remark, *part.remarks), unreadable_files=progress.unreadable
-                        ),
-                    )
-                else:
-                    _send_part(name, part)
+            for name, part in usage_report(
+                trail, scratch, now=now, prices=prices, known=asked.completeness, unreadable=lambda: progress.unreadable
+            ):
+                _send_part(name, part)
         return Finished()
 
     def _verify(self, task: Task, asked: Verify) -> Reply:

@@ -1,7 +1,8 @@
 """Computes the report of `GetUsage`: twelve months of an account's calls, key-hours and costs, in one pass."""
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from decimal import Decimal
 from itertools import groupby
@@ -11,12 +12,20 @@ from typing import Final
 import apsw
 
 from keycluster.cluster.wire import trail
-from keycluster.node.audit.lookup_messages import KEYS_PER_PART
+from keycluster.node.audit.gaps import undelivered
+from keycluster.node.audit.lookup_messages import KEYS_PER_PART, Completeness
 from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Prices, families_by_operation, make_bill
 from keycluster.node.audit_tools.reading.scratch import SortedTable
-from keycluster.node.audit_tools.reading.usage import BilledTrail, CallCount, KeyHours, Usage, count_months
+from keycluster.node.audit_tools.reading.usage import (
+    BilledTrail,
+    CallCount,
+    KeyHours,
+    Usage,
+    count_months,
+    damaged_files,
+)
 
 MONTHS: Final = 12
 SHARE_DECIMALS: Final = 4
@@ -24,14 +33,27 @@ SHARE_DECIMALS: Final = 4
 
 
 def usage_report(
-    billed: BilledTrail, scratch: apsw.Connection, *, now: datetime, prices: Prices | None
+    billed: BilledTrail,
+    scratch: apsw.Connection,
+    *,
+    now: datetime,
+    prices: Prices | None,
+    known: Completeness,
+    unreadable: Callable[[], int],
 ) -> Iterator[tuple[str, object]]:
-    """Yields the report's parts with their names (`lookup_messages.CountUsage`)."""
+    """Yields the report's parts with their names (`lookup_messages.CountUsage`).
+
+    `unreadable` returns the number of files that `billed.reporter` was told of.
+    """
     months = [Month.parse(f"{now:%Y-%m}")]
     while len(months) < MONTHS:
         months.insert(0, Month.parse(f"{months[0].begin - timedelta(days=1):%Y-%m}"))
+    gaps, this_month = list(known.gaps), int(months[-1].begin.timestamp())
+    # The last minutes of the current month are always undelivered. Those of a month that is over make its bill wrong.
+    if known.slowest is not None and known.slowest[0] < this_month:
+        gaps.append(undelivered(known.slowest[1], known.slowest[0], this_month - 1))
     totals, details = [], []
-    for usage in count_months(billed, scratch, months=months, now=now):
+    for usage in count_months(replace(billed, known_gaps=gaps), scratch, months=months, now=now):
         costs = _Costs(usage, prices)
         keys = SortedTable(scratch, "report", trail.KeyUsage)
         for row in _by_key(usage, costs):
@@ -39,6 +61,7 @@ def usage_report(
         for number, part in enumerate(batched(keys, KEYS_PER_PART)):
             yield f"{usage.month}/{number}", part
         operations = _by_operation(usage.calls, costs)
+        omissions = (*usage.omissions, *([damaged_files(unreadable())] if unreadable() else ()))
         totals.append(
             trail.MonthUsage(
                 month=str(usage.month),
@@ -46,11 +69,12 @@ def usage_report(
                 refused=sum(row.refused for row in operations),
                 key_hours=usage.key_hours,
                 cost=None if costs.bill is None else f"{costs.bill.total:f}",
+                is_incomplete=bool(omissions),
             )
         )
         remarks = (*usage.remarks(), *(() if costs.bill is None else costs.bill.remarks()))
-        details.append((operations, len(keys), _lines(costs.bill), remarks))
-    for total, (operations, key_count, bill, remarks) in zip(totals, details, strict=True):
+        details.append((operations, len(keys), _lines(costs.bill), remarks, omissions))
+    for total, (operations, key_count, bill, remarks, omissions) in zip(totals, details, strict=True):
         yield (
             total.month,
             trail.GetUsageResponse(
@@ -62,6 +86,8 @@ def usage_report(
                 key_count=key_count,
                 bill=bill,
                 remarks=remarks,
+                unreadable_files=unreadable(),
+                omissions=omissions,
             ),
         )
 

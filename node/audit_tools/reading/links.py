@@ -41,6 +41,8 @@ UNKNOWN_CALLER_TEXT: Final = (
 UNSEEN_CALLER_TEXT: Final = (
     "This caller wasn't seen, so its name may be mistyped or cut short. Search for it without other filters to check."
 )
+UNKNOWN_KEY_TEXT: Final = "This account has no key with this id, so calls with it may be missing."
+OWNERS_TRAIL_TEXT: Final = "Search with an access key of the key's account, or search that account's files."
 INACTIVE_KEY_TEXT: Final = (
     "Attempts with an access key after its deactivation, deletion or expiry aren't attributed to it. They are only "
     "counted, in the operators' trail."
@@ -87,6 +89,8 @@ class ExtendedQuery:
 
     is_caller_known: bool = False
     """Whether the caller is known to belong to a searched account."""
+    is_key_own: bool | None = None
+    """Whether the searched account owns the key that the query names by its id. None in a search of files."""
     was_always_valid: bool = False
     """Whether the caller is an access key that is known never to have been deactivated, or to have expired."""
 
@@ -113,8 +117,18 @@ class ExtendedQuery:
         if may_deactivate and self.query.resource and resource_named(self.query.resource).type in (USER, ACCESS_KEY):
             self.notes.append(OPERATORS_TEXT)
 
+        # Only the owner's trail has all calls with a key. Any other has just its own account's.
+        key = Arn.parse(self.query.key)
+        if key is not None and key.account not in accounts:
+            self.omissions.append(
+                f"Calls with this key are missing: only the trail of its account, {key.account}, has them all. "
+                f"{OWNERS_TRAIL_TEXT}"
+            )
+        elif key is None and self.query.key and not _alias_of(self.query) and self.is_key_own is False:
+            self.omissions.append(f"{UNKNOWN_KEY_TEXT} {OWNERS_TRAIL_TEXT} For a deleted key, search for its ARN.")
+
         # Each region records only the calls that it has served.
-        region = key.region.lower() if (key := Arn.parse(self.query.key)) else ""
+        region = key.region.lower() if key else ""
         if region and region not in regions:
             self.omissions.append(f"Calls with this key are missing: they are in the trail of region {region}.")
         elif len(regions) == 1 and any(

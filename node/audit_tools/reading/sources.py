@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from keycluster.cluster.environment import NO_METADATA, Disk, ObjectTaken
+from keycluster.node.audit.node_lists import NODE_LISTS
 from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
 
 ROOT: Final = "AWSLogs/"
@@ -179,9 +180,12 @@ def metadata_beside(source: Source, name: str) -> Mapping[str, str]:
 
 
 def folders_in(place: Path) -> Sequence[DirectorySource]:
-    """Finds the trail directories within a user-given directory: several if each node has its own."""
+    """Finds the trail directories within a user-given directory: several if each node has its own.
+
+    That of a node without records has only its node list.
+    """
     for pattern in PLACES:
         found = sorted(place.glob(pattern)) if pattern else [place]
-        if roots := [folder for folder in found if (folder / ROOT).is_dir()]:
+        if roots := [folder for folder in found if (folder / ROOT).is_dir() or (folder / NODE_LISTS).is_dir()]:
             return [DirectorySource(root.resolve()) for root in roots]
     return []

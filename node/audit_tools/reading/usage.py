@@ -7,7 +7,7 @@ writes is kept in a scratch database.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import date, datetime
+from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import apsw
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
+from keycluster.node.audit.gaps import RESTORE, Gap, overlapping
 from keycluster.node.audit.summaries.content import Section
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.call_counts import CallCounts
@@ -32,11 +33,13 @@ from keycluster.node.audit_tools.reading.files import (
 from keycluster.node.audit_tools.reading.inventories import Inventory, ListedKey, Position
 from keycluster.node.audit_tools.reading.key_records import KeyRecords
 from keycluster.node.audit_tools.reading.lifecycles import Month, full_hour, next_hour
+from keycluster.node.audit_tools.reading.recorded_gaps import absent_nodes, recorded_gaps, removal_gaps
 from keycluster.node.audit_tools.reading.restores import Restore, restore_of
 from keycluster.node.audit_tools.reading.scratch import ScratchSeenEvents, SortedTable, open_scratch
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader
 from keycluster.node.audit_tools.reading.trail_days import TrailDays, trails_in
+from keycluster.node.config import DELIVER_SECONDS_MAX
 
 LATER_DAYS: Final = 8
 """The days after a month are read this many at a time, because deciding whether to go on examines every key."""
@@ -92,6 +95,8 @@ class Usage:
     has_inventory: bool = False
     has_earlier_inventory: bool = False
     """Whether the key-hours rest on an inventory, and on one from before the month."""
+    omissions: Sequence[str] = ()
+    """The gaps in the month's records, apart from unreadable files. With any, the numbers may be too low."""
 
     @property
     def key_hours(self) -> int:
@@ -136,6 +141,13 @@ class BilledTrail:
     uses_summaries: bool = True
     expects: Callable[[int], object] = lambda _files: None
     """A progress callback. It receives estimates of the number of files that remain to be read."""
+    known_gaps: Sequence[Gap] = ()
+    """The gaps that a node knows of, beside those that the trail records."""
+
+
+def damaged_files(count: int) -> str:
+    """Describes the omission that a `Reporter` has learnt of."""
+    return f"The calls in damaged files are missing: {count:,} files can't be read."
 
 
 def count_usage(trail: BilledTrail, *, month: Month, now: datetime) -> Usage:
@@ -162,6 +174,7 @@ def count_months(
     for region in regions:
         region.read(months, counts)
     counts.flush()
+    gaps = list(_recorded_gaps(trail, names, since=months[0].begin))
     oldest = min((region.oldest for region in regions if region.oldest), default=None)
 
     for month in months:
@@ -175,6 +188,11 @@ def count_months(
         restores = sorted(
             (one for region in regions for one in region.keys.restores_for(month)), key=attrgetter("time")
         )
+        omissions = _omissions(trail, month, gaps)
+        if oldest is not None and _begins_late(oldest, month, keys):
+            omissions.append(
+                f"Calls before {oldest:{_TIME}} may be missing: the account had keys before its oldest audit file."
+            )
         yield Usage(
             trail.account,
             month,
@@ -185,7 +203,46 @@ def count_months(
             restores,
             has_inventory=all(region.keys.has_inventories(month) for region in regions),
             has_earlier_inventory=all(region.keys.start(month) for region in regions),
+            omissions=omissions,
         )
+
+
+def _recorded_gaps(trail: BilledTrail, regions: Sequence[str], *, since: datetime) -> Iterator[Gap]:
+    # Without a file of the account, its region may be among those whose files are absent.
+    for region in regions or [""]:
+        yield from removal_gaps(trail.sources, [trail.account], region)
+        yield from absent_nodes(trail.sources, region)
+    own = [AccountFiles(source, region, REGION_ACCOUNT) for source in trail.sources for region in regions]
+    files = TrailDays(own, Period(since, ALWAYS.end)).files(newest_first=False)
+    yield from recorded_gaps(files, trail.reporter, uses_summaries=trail.uses_summaries)
+
+
+def _omissions(trail: BilledTrail, month: Month, recorded: Sequence[Gap]) -> list[str]:
+    def in_month(gaps: Iterable[Gap]) -> list[Gap]:
+        found = overlapping(gaps, month.begin.timestamp(), month.end.timestamp() - 1)
+        return [gap for gap in found if gap.cause != RESTORE or not _was_delivered(trail, month, restored=gap.last)]
+
+    known = in_month(trail.known_gaps)
+    causes = {gap.cause for gap in known} - {""}
+    return [gap.text for gap in (*known, *(gap for gap in in_month(recorded) if gap.cause not in causes))]
+
+
+def _was_delivered(trail: BilledTrail, month: Month, *, restored: int) -> bool:
+    """Whether the lost region still delivered files well after the month, so that the month lost no record."""
+    period = Period(month.end + timedelta(seconds=DELIVER_SECONDS_MAX), datetime.fromtimestamp(restored, UTC))
+    own = [one for one in trails_in(trail.sources, account=trail.account) if trail.region in ("", one.region)]
+    return any(file.newest in period for file in TrailDays(own, period).files(newest_first=False))
+
+
+def _begins_late(oldest: datetime, month: Month, keys: Iterable[KeyHours]) -> bool:
+    """Whether files of the month are gone without a note, as after a bucket's lifecycle rule or a change of store.
+
+    An account with keys gets a file every day. Only an inventory proves that a key is older: one that is only used may
+    be new, with its CreateKey still in another node's spool.
+    """
+    return oldest - FILE_SPAN >= month.begin and any(
+        key.created is not None and key.created < oldest - FILE_SPAN for key in keys
+    )
 
 
 def _dated_days(sources: Sequence[Source], account: str, region: str) -> TrailDays:

@@ -63,7 +63,7 @@ def test_find_who_used_a_key_and_who_still_can(site, tab):
         ("access-group", f"/keys/{key}/access?principal=builders", "user/ci"),
         ("access-typo", f"/keys/{key}/access?principal=biulders", "names no known principal"),
         ("audit-callers", f"{decrypts}&view=callers", f"started by {PARTNER}"),
-        ("audit-incomplete", f"{decrypts}&principal=user/export", "Otherwise complete until"),
+        ("audit-incomplete", f"{decrypts}&principal=user/export", "Records are delivered until"),
         ("audit-origins", decrypts, "Complete until"),
     ):
         page.goto(path)

@@ -124,3 +124,21 @@ async def test_a_bill_reads_only_back_to_the_nearest_one(tmp_path, month, days, 
     assert [(key.created, key.rotations, key.hours) for key in usage.keys] == [(moment("2027-01-15T08:00"), 1, hours)]
     assert {name.partition("/2027/")[2][:5] for name in heard.read} == days
     assert len(list(usage.remarks())) == remarks
+
+
+async def test_an_inventory_reveals_files_that_expired_without_a_note(tmp_path):
+    leader = Leader()
+    for _ in range(4):
+        await leader.recorder.look()
+        leader.machine.pass_time(20 * DAY_S)
+    deliver(tmp_path, leader.spool.records)
+    trail = BilledTrail([DirectorySource(tmp_path)], ACCOUNT, Heard())
+
+    def omissions(month):
+        return " ".join(count_usage(trail, month=Month.parse(month), now=moment("2028-01-01")).omissions)
+
+    assert omissions("2027-01") == omissions("2027-02") == ""
+    for path in (*tmp_path.rglob("*_202701*.json.gz"), *tmp_path.rglob("*_20270204*.json.gz")):
+        path.unlink()
+    assert "Calls before 2027-02-24" in omissions("2027-02")
+    assert omissions("2027-03") == ""

@@ -39,10 +39,10 @@ def environment() -> Environment:
     ("audit", "place"), [("", "/var/lib/keycluster/objects"), ("objects = '/mnt/trail'", "/mnt/trail")]
 )
 def test_folders_are_kept_in_order(environment: Environment, audit: str, place: str) -> None:
-    store, retention = object_store(node(audit), environment)
+    store, actors, _ = object_store(node(audit), environment, dict)
     assert isinstance(store, DirectoryStore)
     assert str(store) == place
-    assert retention is not None
+    assert [actor.name for actor in actors] == ["audit retention", "audit node list"]
 
 
 def test_buckets_come_from_the_environment(environment: Environment) -> None:
@@ -50,7 +50,7 @@ def test_buckets_come_from_the_environment(environment: Environment) -> None:
     opened: list[Bucket] = []
     simulated = SimObjectStore(1)
     environment = replace(environment, open_bucket=lambda bucket: (opened.append(bucket), simulated)[1])
-    assert object_store(node("objects = 's3://trail/kms'"), environment) == (simulated, None)
+    assert object_store(node("objects = 's3://trail/kms'"), environment, dict)[:2] == (simulated, ())
     assert opened == [Bucket("trail", "kms")]
 
 
@@ -58,12 +58,12 @@ def test_missing_package_is_named(environment: Environment, monkeypatch: pytest.
     """The one-line error names it. Nodes without a bucket don't import it."""
     monkeypatch.delitem(sys.modules, "keycluster.node.object_stores.bucket", raising=False)
     monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # Then its import fails.
-    object_store(node(), environment)
+    object_store(node(), environment, dict)
     with pytest.raises(
         ObjectStoreUnfit,
         match=r"^s3://trail needs the package obstore: .* pip install '\.\[s3\]'$",
     ):
-        object_store(node("objects = 's3://trail'"), environment)
+        object_store(node("objects = 's3://trail'"), environment, dict)
 
 
 def test_region_without_buckets_says_so(environment: Environment) -> None:
@@ -71,4 +71,4 @@ def test_region_without_buckets_says_so(environment: Environment) -> None:
         name: getattr(environment, name) for name in ("clock", "entropy", "disk", "network", "helpers", "audit_disk")
     }
     with pytest.raises(ObjectStoreUnfit, match="s3://trail can't be reached from here"):
-        object_store(node("objects = 's3://trail'"), Environment(**bare))
+        object_store(node("objects = 's3://trail'"), Environment(**bare), dict)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import trail
 from keycluster.cluster.wire.errors import InvalidMarkerException, ValidationException
+from keycluster.node.audit.completeness import completeness
 from keycluster.node.audit.lookup_messages import KEYS_PER_PART, CountUsage
 from keycluster.node.audit.lookup_service import ReportParts
 from keycluster.node.operations.framework.invocation import Handler, Invocation
@@ -20,7 +21,7 @@ KEYS_DEFAULT: Final = 50
 def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsageResponse:
     call.authorise()
     now = call.node.now() / SECOND
-    month = request.month or time.strftime("%Y-%m", time.gmtime(now))
+    month = request.month or _month_of(now)
     listing = Listing(call.operation.name, call.caller, month)
     position = "0 " if request.marker is None else take(call.node.keyring, listing, request.marker)
     offset_text, _, version = position.partition(" ")
@@ -32,16 +33,18 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
         (month, f"{month}/{part}"),
         may_refresh=request.marker is None,
         no_summaries=bool(request.no_summaries),
+        completeness=completeness(call.node.view, call.node.region_record, call.node.now()),
     )
     report = read_trail(call, query, ReportParts)
     if version and version != f"{report.status.computed_at}":
         raise InvalidMarkerException("The report has been replaced, or is at another node. Start at the first page.")
     if report.status.computed_at is None:
         return trail.GetUsageResponse(status=report.status, month=month)
+    # A report from an earlier month lacks the end of that month, which is the one that is billed now.
+    if request.marker is None and _month_of(report.status.computed_at) != _month_of(now):
+        return trail.GetUsageResponse(status=replace(report.status, computed_at=None), month=month)
     totals = report.part(month, trail.GetUsageResponse)
     if totals is None:
-        if request.month is None:  # The month has begun since the report was computed.
-            return trail.GetUsageResponse(status=replace(report.status, computed_at=None), month=month)
         raise ValidationException("Month must be one of the last twelve months.")
     keys = (report.part(f"{month}/{part}", tuple[trail.KeyUsage, ...]) or ())[first:][: request.limit or KEYS_DEFAULT]
     marker = None
@@ -49,6 +52,10 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
         position = f"{offset + len(keys)} {report.status.computed_at}"
         marker = give(call.node.keyring, call.node.region_record.generation, listing, position)
     return replace(totals, status=report.status, keys=keys, next_marker=marker)
+
+
+def _month_of(unix_seconds: float) -> str:
+    return time.strftime("%Y-%m", time.gmtime(unix_seconds))
 
 
 HANDLERS: Final[dict[str, Handler]] = {"GetUsage": get_usage}

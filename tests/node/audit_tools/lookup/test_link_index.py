@@ -80,7 +80,8 @@ def search(directory, **fields):
         ({"principal": "user/bob"}, [], "", "bo to bob"),
         ({"principal": f"arn:aws:iam::{OTHER}:role/api"}, [], "", f"only the trail of account {OTHER}"),
         ({"key": NEW_KEY.replace("us-east-1", "eu-west-1")}, [], "", "trail of region eu-west-1"),
-        ({"key": f"mrk-{'0' * 32}"}, [], "multi-Region key", ""),
+        ({"key": f"mrk-{'0' * 32}"}, [], "multi-Region key", "has no key with this id"),
+        ({"key": NEW_KEY.replace(ACCOUNT, OTHER)}, [], "", f"only the trail of its account, {OTHER}"),
         ({"resource": "user/anna"}, [7, 10], "ann to anna", ""),
     ],
 )
