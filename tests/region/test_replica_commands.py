@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from keycluster import KeyClient, SyncKeyClient, errors
+from keycluster import KeyClient, SyncKeyClient, Tag, errors
 from keycluster.cli.backup.confirm_restore import _send_one
 from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.schema.replay.revocations import Revocation
@@ -149,6 +149,46 @@ def test_all_keys_are_replicated_and_moved_and_a_single_copy_is_named_until_it_i
     for words in (first, f"{first} {OTHER} --all", f"{first} {OTHER} --dry-run"):
         with pytest.raises(SystemExit, match="2"):
             pair.shell.run(f"key replicate {words}")
+
+
+def key_policy(account, **denial):
+    allow = {"Effect": "Allow", "Principal": {"AWS": account}, "Action": "kms:*", "Resource": "*"}
+    return json.dumps({"Version": "2012-10-17", "Statement": [allow, allow | {"Effect": "Deny"} | denial]})
+
+
+def test_a_replica_gets_its_primarys_policy_and_tags_or_is_refused(pair, tmp_path):
+    plain = pair.create_key()
+    account = pair.home.describe_key(key_id=plain).key_metadata.aws_account_id
+    pair.home.replicate_key(key_id=plain, replica_region=OTHER, policy=pair.home.get_key_policy(key_id=plain).policy)
+
+    def create(**denial):
+        tags = Tag(tag_key="class", tag_value="secret"), Tag(tag_key="site", tag_value="home")
+        policy = key_policy(account, **{"Action": "kms:Decrypt"} | denial)
+        return pair.home.create_key(multi_region=True, policy=policy, tags=tags).key_metadata.key_id
+
+    def settings(client, key):
+        wait_for(lambda: state(client, key) == "Enabled")
+        tags = {tag.tag_key: tag.tag_value for tag in client.list_resource_tags(key_id=key).tags}
+        return client.get_key_policy(key_id=key).policy, tags
+
+    one, other = create(), create(Action="kms:Encrypt")
+    refused = {
+        create(Action="kms:GetKeyPolicy"): "--policy",
+        create(Action="kms:ListResourceTags"): "--no-copy-tags",
+        create(Resource=f"arn:aws:kms:{HOME}:{account}:key/*"): "--policy",
+    }
+    pair.run(f"key replicate {one} {OTHER} --tag site=away")
+    assert settings(pair.away, one) == (settings(pair.home, one)[0], {"class": "secret", "site": "away"})
+    status, printed, _ = pair.shell.run(f"key replicate {OTHER} --all --json --region {HOME}")
+    assert (status, json.loads(printed)["Failures"].keys()) == (1, refused.keys())
+    assert settings(pair.away, other) == settings(pair.home, other)
+
+    (tmp_path / "policy.json").write_text(given := key_policy(account, Action="kms:Sign"))
+    for key, way_out in refused.items():
+        status, _, said = pair.shell.run(f"key replicate {key} {OTHER} --region {HOME}")
+        assert (status, way_out in said, replicas(pair.home, key)) == (1, True, [])
+        pair.run(f"key replicate {key} {OTHER} --policy {tmp_path / 'policy.json'} --no-copy-tags")
+        assert settings(pair.away, key) == (given, {})
 
 
 def restore_home(tmp_path, request):
