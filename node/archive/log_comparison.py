@@ -1,7 +1,7 @@
 """Finds out whether the region's archive has writes that a surviving node's Raft log lacks.
 
 `region recover` uses this after the loss of a quorum. The archived objects' names contain their log indexes, so
-nothing is downloaded but the fork points of timelines that the node doesn't know.
+nothing is downloaded but the fork points of timelines that the node doesn't know, and at most one segment.
 """
 
 from dataclasses import dataclass
@@ -10,12 +10,18 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed
+from keycluster.cluster.raft.log import read_all
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.archive import ArchivedSegment, load_archive
 from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.store.log import LogStore
+from keycluster.cluster.types import LogIndex
 from keycluster.node.archive.lineage import last_shared_index, read_fork
 from keycluster.node.archive.names import TIMELINE, timeline_prefix
+from keycluster.node.archive.reading import checked_head, read_segment
+from keycluster.node.archive.segment import newest_stamp
 from keycluster.node.archive.timeline import Timeline
+from keycluster.node.backup.format import BackupRefused
 
 LIST_S_MAX: Final = 15.0
 """The time limit for listing the archive during a recovery.
@@ -35,13 +41,15 @@ class ArchiveNotChecked(Exception):
 class ArchiveEnd:
     """The highest Raft log index in one timeline of the archive."""
 
-    timeline: str
+    timeline: Timeline
     index: int
+    segment: ArchivedSegment | None
+    """The segment that ends there, or None if a snapshot does."""
 
     @property
     def name(self) -> str:
         """The timeline's name, without its location."""
-        return self.timeline.rpartition("/")[2]
+        return str(self.timeline).rpartition("/")[2]
 
 
 async def find_archive_end(store: ObjectStore, region: str, state: StateReader, *, log_end: int) -> ArchiveEnd:
@@ -61,6 +69,24 @@ async def find_archive_end(store: ObjectStore, region: str, state: StateReader, 
     raise ArchiveNotChecked(f"{store} wasn't listed within {LIST_S_MAX:g} s")
 
 
+async def check_same_entries(end: ArchiveEnd, log: LogStore) -> None:
+    """Raises `ArchiveNotChecked` unless the log has the same last command as the archive, up to the archive's end.
+
+    This is needed if the node hasn't applied that far. A leader that is cut off appends entries that are never
+    committed, while the others elect a new one, and archive their own writes under the same indexes.
+    """
+    if (segment := end.segment) is not None:
+        own = read_all(log, max(segment.first, log.first_index), LogIndex(segment.last + 1))
+        try:
+            with trio.fail_after(LIST_S_MAX):
+                head = checked_head(await read_segment(end.timeline, segment), segment, None)
+        except (BackupRefused, ObjectStoreFailed, trio.TooSlowError) as error:
+            raise ArchiveNotChecked(f"its last segment can't be read: {str(error) or 'timed out'}") from None
+        if head.time == newest_stamp(list(own)) != 0:
+            return
+    raise ArchiveNotChecked(f"its entries up to {end.index} may not be those of this node's log")
+
+
 async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end: int) -> ArchiveEnd:
     record, archive = load_region(state), load_archive(state)
     own = "" if archive is None else archive.timeline
@@ -74,9 +100,11 @@ async def _find_end(store: ObjectStore, region: str, state: StateReader, log_end
         if TIMELINE.fullmatch(name) and (name == own or name > max(own, acknowledged)):  # Names begin with the time.
             timeline = Timeline(store, prefix)
             indexes = [listed.snapshot.index for listed in await timeline.snapshots()]
-            indexes += [segment.last for segment in await timeline.segments(beyond=max(indexes, default=0))]
-            if indexes:
-                ends[name] = ArchiveEnd(str(timeline), max(indexes))
+            segments = await timeline.segments(beyond=max(indexes, default=0))
+            if (last := max(segments, key=lambda segment: segment.last, default=None)) is not None:
+                ends[name] = ArchiveEnd(timeline, last.last, last)
+            elif indexes:
+                ends[name] = ArchiveEnd(timeline, max(indexes), None)
     if not ends:
         raise ArchiveNotChecked(f"{store} has no current timeline of this region")
 

@@ -7,12 +7,16 @@ which, and its log may hold the only remaining copy of a committed entry.
 Dropped members are locked out by erasing their keys from the state, and are notified (`forgotten.py`). Terms alone
 couldn't fence them: two logs that diverge from one entry may contain entries with equal terms.
 
+If the survivor lacks writes, the region continues as after a rollback, because those may include revocations.
+
 All of this is one log transaction, so a crash leaves the node either unchanged or recovered. Entries that the state
 still lacks are applied when the data directory is next opened (`cluster/store/recovery.py`).
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -32,10 +36,19 @@ from keycluster.cluster.raft.messages import (
     encode_membership_entry,
     encode_version,
 )
-from keycluster.cluster.schema.commands import CommandMalformed, decode_payload, encode_command, region_caller, stamp
+from keycluster.cluster.schema.commands import (
+    CommandBody,
+    CommandMalformed,
+    decode_payload,
+    encode_command,
+    region_caller,
+    stamp,
+)
 from keycluster.cluster.schema.region.archive import NoteFork
+from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, RecoverRegion, load_members
-from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.records import load_region, region_version
+from keycluster.cluster.schema.region.restore import NoteRollback
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided, name_of
 from keycluster.cluster.store.transaction import StateTx
@@ -126,9 +139,18 @@ async def check_others_are_gone(
 
 
 async def go_on_alone(
-    config: NodeConfig, stores: Stores, sealed_file: SealedFile, *, environment: Environment, further_timeline: str = ""
+    config: NodeConfig,
+    stores: Stores,
+    sealed_file: SealedFile,
+    *,
+    environment: Environment,
+    lacks_writes: bool = False,
+    further_timeline: str = "",
 ) -> None:
-    """Makes the node its region's only voter. The region warns of `further_timeline`, whose later writes it loses.
+    """Makes the node its region's only voter.
+
+    With `lacks_writes`, the region rejects older credentials until an operator confirms it. It warns of
+    `further_timeline`, whose later writes it loses.
 
     Raises `RecoveryRefused`, or `StoreError`, after which the node may or may not be recovered.
 
@@ -137,18 +159,21 @@ async def go_on_alone(
     """
     await trio.sleep((config.timing.election_ns + config.timing.lease_ns) / SECOND)
     now = environment.clock.wall()
-    await environment.disk.run(lambda: _decide(config.node, stores, sealed_file, now, further_timeline))
+    decide = partial(_decide, lacks_writes=lacks_writes, further_timeline=further_timeline)
+    await environment.disk.run(lambda: decide(config.node, stores, sealed_file, now))
     # Last, so that a crash can't let the node start with its old membership. The recovery can be repeated.
     await environment.disk.run(lambda: environment.disk.remove(config.data / ROLLED_BACK_NAME))
 
 
-def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime, further_timeline: str) -> None:
+def _decide(
+    node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime, *, lacks_writes: bool, further_timeline: str
+) -> None:
     log, end = stores.log, _end_of(stores)
     term = Term(log.hard_state.term + 1)
-    version = max(end.version, features.MAJORITY_RECOVERY.since)
-    commands = [encode_command(RecoverRegion(node), region_caller(node))]
-    if further_timeline and version >= features.ROLLBACK_DETECTION.since:
-        commands.append(encode_command(NoteFork(further_timeline), region_caller(node)))
+    bodies = [RecoverRegion(node), *(_rollback(stores, further_timeline) if lacks_writes else ())]
+    needed = features.RECOVERY_AS_ROLLBACK if lacks_writes else features.MAJORITY_RECOVERY
+    version = max(end.version, needed.since)
+    commands = [encode_command(body, region_caller(node)) for body in bodies]
     content = [
         (EntryKind.LEADER, node.encode()),
         *([(EntryKind.VERSION, encode_version(version))] if version > end.version else []),
@@ -166,6 +191,16 @@ def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime
     log.bind(node)
     log.write(hard_state=HardState(term, node), entries=entries, witness={}, is_decided=True)
     finish_recovery(log, stores.state)
+
+
+def _rollback(stores: Stores, further_timeline: str) -> Iterator[CommandBody]:
+    """Yields the commands that keep applications out. They follow RecoverRegion, which has left the timeline."""
+    view, last = stores.state.view, stores.log.last_index
+    # The replay begins at the applied state, because the lost writes may have replaced the rest of the log.
+    yield NoteRollback(timeline="", after=last, backup_time=applied_time(view), archived=last)
+    region = load_region(view)
+    if contested := further_timeline or (region is not None and region.contested_timeline):
+        yield NoteFork(contested)
 
 
 class _DryRunOver(Exception):

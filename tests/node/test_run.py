@@ -14,6 +14,7 @@ from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.region.recovery import recover_region
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
 from keycluster.cluster.schema.region.members import MemberRole, load_member
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import KeyId
@@ -341,11 +342,11 @@ async def test_a_rolled_back_sole_voter_starts_again_only_after_a_recovery(tmp_p
         await region.kill("n1")
         config, environment = region.config("n0"), real_environment()
 
-        def recover(is_agreed: bool) -> None:
+        def recover(accepts_loss: bool) -> None:
             options = {"config_file": tmp_path / "n0.toml", "environment": environment, "output": Output(json=False)}
-            recover_region(config, is_agreed=is_agreed, **options)
+            recover_region(config, is_agreed=True, accepts_loss=accepts_loss, **options)
 
-        with pytest.raises(CommandFailed, match="nothing was changed"):
+        with pytest.raises(CommandFailed, match="nothing was changed, because this node's disk was rolled back"):
             await trio.to_thread.run_sync(recover, False)
         assert "ROLLED BACK" in capsys.readouterr().out
         with pytest.raises(CommandFailed, match="it was rolled back"):
@@ -356,7 +357,7 @@ async def test_a_rolled_back_sole_voter_starts_again_only_after_a_recovery(tmp_p
         await region.start("n0")
         await region.all_serve(voters=1)
         assert region.has("n0", kept)
-        await region.create_key("n0")
+        assert load_region(region.node("n0").member.consensus.view).held_before, "applications aren't kept out"
 
 
 def failure_of_node(region: RegionInProcess, name: str, failure: BaseException) -> CommandFailed:

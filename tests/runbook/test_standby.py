@@ -10,6 +10,7 @@ from string import Template
 
 import pytest
 
+from keycluster import SyncKeyClient, errors
 from keycluster.cli import main as cli_main
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.support.region.standby_sites import ROUND_TRIP_S, StandbySites, applications
@@ -117,11 +118,12 @@ def test_the_standby_replaces_a_lost_main_site_and_hands_back(tmp_path):
     assert {error for _, error in in_outage} <= OUTAGE
 
 
-def test_a_revocation_that_the_standby_missed_is_not_undone_unannounced(tmp_path):
+def test_a_revocation_that_the_standby_missed_is_not_undone(tmp_path):
     with StandbySites(tmp_path, ("a1", "b1")) as sites:
         sites.found("a1", "b1")
         with sites.admin() as admin:
             key = admin.create_key().key_metadata.key_id
+            blob = admin.encrypt(key_id=key, plaintext=b"x").ciphertext_blob
             reader = ("--account", "123456789012", "--scope", "read", "--save", "reader.json")
             sites.run("access-key", "create", *reader)
             checked = sites.run("region", "check-standby", "b1", "--json", "--endpoints", "reader.json")
@@ -133,11 +135,21 @@ def test_a_revocation_that_the_standby_missed_is_not_undone_unannounced(tmp_path
             index = admin.node_status().applied_index
             follow(sites, "Check the standby", standby=["b1"], status=1)
             wait_for(lambda: (admin.node_status().backups.archive.archived_index or 0) >= index)
+            admin.deliver_audit_records()
         sites.kill("a1")
-        shown = follow(sites, "Promote the standby", 1, on="b1")
-        assert all(text in shown for text in ("entries further", "region restore", "key take-back"))
+        recover = ("region", "recover", *sites.config("b1"), "--yes")
+        assert "the archive has later writes" in sites.run(*recover, status=1)
+        shown = sites.run(*recover, "--lose-later-writes")
+        assert all(text in shown for text in ("entries further", "applications are kept out"))
         assert "known missing  nothing" not in shown
+        sites.run("access-key", "recover", *sites.config("b1"), "--save", "new.json")
+        sites.start("b1")
+        wait_for(lambda: "isn't ready for applications" in sites.run("key", "list", "--timeout", "5", status=1))
+        replay = ("--trail", "a1/data/objects", "--replay", "--accept-unsigned", "--yes")
+        sites.run("region", "confirm-restore", "--endpoints", "new.json", *replay)
         with sites.admin() as admin:
+            with pytest.raises(errors.DisabledException):
+                admin.decrypt(ciphertext_blob=blob)
             assert "has writes that this region lacks" in " ".join(admin.at("b1").node_status().warnings)
 
 
@@ -165,8 +177,15 @@ def test_a_survivor_warns_of_lost_writes_that_it_finds_only_later(tmp_path):
         sites.kill("b1")
         write_at_the_old_site()
         away = (tmp_path / "archive").rename(tmp_path / "away")
-        assert "not checked" in sites.run("region", "recover", *sites.config("b1"), "--yes")
-        away.rename(tmp_path / "archive")
+        recover = ("region", "recover", *sites.config("b1"), "--yes")
+        assert "the archive may have later writes" in sites.run(*recover, status=1)
+        assert "not checked" in sites.run(*recover, "--lose-later-writes")
+        sites.run("access-key", "recover", *sites.config("b1"), "--save", "new.json")
+        sites.start("b1")
+        with SyncKeyClient.from_endpoints(tmp_path / "new.json", timeout=60) as operator:
+            operator.confirm_restore(revocations_repeated=True)
+        sites.stop("b1")
+        shutil.copytree(away, tmp_path / "archive", dirs_exist_ok=True)
         acknowledge_at_the_survivor()
         sites.start("a1")
         write_at_the_old_site()
@@ -195,7 +214,7 @@ def test_a_rollback_is_not_confirmed_while_a_member_may_have_the_lost_writes(tmp
         sites.run(*confirm)
 
 
-def test_recover_reads_a_bucket_with_the_nodes_variables_and_proceeds_without_it(tmp_path, monkeypatch):
+def test_recover_reads_a_bucket_with_the_nodes_variables_and_goes_without_it_only_on_request(tmp_path, monkeypatch):
     without_proxies(monkeypatch)
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
@@ -215,9 +234,11 @@ def test_recover_reads_a_bucket_with_the_nodes_variables_and_proceeds_without_it
                 wait_for(lambda: (admin.node_status().backups.archive.archived_index or 0) >= index)
             sites.kill("a1")
             shutil.copytree(tmp_path / "b1", tmp_path / "copy", ignore=sockets_in)
-            report = json.loads(sites.run("region", "recover", *sites.config("copy"), "--yes", "--json"))
+            recover = ("region", "recover", "--yes", "--lose-later-writes")
+            report = json.loads(sites.run(*recover, *sites.config("copy"), "--json"))
+            assert report["AwaitsConfirmation"]
             assert report["EntriesMissing"] == report["Archive"]["EntriesFurther"] > 0
-        assert "the archive    not checked: s3://" in sites.run("region", "recover", *sites.config("b1"), "--yes")
+        assert "the archive    not checked: s3://" in sites.run(*recover, *sites.config("b1"))
 
 
 def sockets_in(directory, names):

@@ -42,11 +42,11 @@ class ConfirmRestore(Body, frozen=True, tag=162):
 
 
 class NoteRollback(Body, frozen=True, tag=176):
-    """Internal: the archive has writes that the region lacks. The region continues like a restored one."""
+    """Internal: the region lacks writes, as its archive or a recovery has shown. It continues like a restored one."""
 
     since: ClassVar[int] = features.ROLLBACK_DETECTION.since
 
-    timeline: str
+    timeline: str  # Empty in a recovery, which has left the timeline already.
     after: LogIndex  # The end of the log on the old disks.
     backup_time: ClusterTime  # They have all writes up to this time.
     archived: LogIndex  # The timeline reaches at least this far.

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.iam.groups import GroupRecord
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, parse_session_end_row
@@ -74,7 +75,8 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
 
 def note_rollback(transition: Transition, body: NoteRollback) -> None:
     archive, region = load_archive(transition.state), transition.region
-    if archive is None or archive.timeline != body.timeline:
+    needs_archive = transition.version < features.RECOVERY_AS_ROLLBACK.since
+    if (archive is None and needs_archive) or body.timeline != ("" if archive is None else archive.timeline):
         raise ConflictException(OUTDATED)
     # The timeline stays contested after the confirmation, which brings no lost key back.
     transition.region = replace(region, contested_timeline=body.timeline, rollback=(transition.index, transition.now))

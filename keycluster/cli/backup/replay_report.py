@@ -25,7 +25,7 @@ TARGETS: Final = (
     "awsServiceName", "url", "nodeId", "customKeyStoreId", "clusterId", "account",
 )  # fmt: skip
 """The request parameters that identify a write's target, besides its key."""
-ROLLED_BACK_TRAIL: Final = "the archive proves a rollback, but the trail has none of the lost writes"
+ROLLED_BACK_TRAIL: Final = "the region was rolled back or recovered, but the trail has none of the lost writes"
 OBSTACLES: Final = {
     Status.UNSIGNED: "unsigned records would change the region",
     Status.INCOMPLETE: "records don't say enough to be replayed",
@@ -64,7 +64,7 @@ class Review:
     def advice(self) -> str:
         """The ways to get past the obstacles."""
         if ROLLED_BACK_TRAIL in self.problems:
-            return "restore the archive. Confirm with --without-trail only if you know that no revocation was lost"
+            return "restore the archive, if any. Give --without-trail only if you know that no revocation was lost"
         ways = ["add --accept-unsigned if the unsigned records are genuine"] if self.tasks(Status.UNSIGNED) else []
         if {task.step.name for task in self.tasks(Status.FAILED)} == {CHECK_ADMINISTRATOR}:
             ways.append("add --root-manages KEY for a key that nobody can manage")

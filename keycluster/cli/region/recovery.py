@@ -1,22 +1,25 @@
 """`keycluster region recover`: makes one stopped node the only voter after a majority of voters is permanently lost.
 
-Nothing is changed until the operator has seen the possible data loss and confirmed.
+Nothing is changed until the operator has seen the possible data loss and confirmed. If anything shows that the node
+lacks writes, or the archive can't show that it lacks none, the operator must accept that loss by name.
 """
 
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import trio
 
 from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.environment_file import use_bucket_variables
+from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, find_archive_end
+from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, check_same_entries, find_archive_end
 from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.daemon.kms import OpenDataDirectory, open_folder
 from keycluster.node.daemon.service_variables import default_file
@@ -32,17 +35,30 @@ from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.seals.sealing import SealedFile
 from keycluster.node.storage.data_directory import is_rolled_back
 
+KEPT_OUT: Final = (
+    "applications are kept out until you have repeated the lost revocations (docs/operate/runbook.md):",
+    "  1. before you start the node, get an access key that works: keycluster access-key recover",
+    "  2. once it serves: keycluster region confirm-restore --trail PLACE --replay",
+)
+
 
 def recover_region(
-    config: NodeConfig, *, config_file: Path, environment: Environment, is_agreed: bool, output: Output
+    config: NodeConfig,
+    *,
+    config_file: Path,
+    environment: Environment,
+    is_agreed: bool,
+    accepts_loss: bool,
+    output: Output,
 ) -> None:
     """Makes the node the only voter of its region, if the operator agrees. Blocking. Raises CommandFailed.
 
-    `is_agreed`: the operator has agreed beforehand.
+    `is_agreed`: the operator has agreed beforehand. `accepts_loss`: they have given --lose-later-writes.
     """
     folder = open_folder(config, environment=environment, for_recovery=True)
     try:
-        trio.run(partial(_recover, config, config_file, folder, environment, is_agreed=is_agreed, output=output))
+        recover = partial(_recover, is_agreed=is_agreed, accepts_loss=accepts_loss, output=output)
+        trio.run(recover, config, config_file, folder, environment)
     except (RecoveryRefused, StoreError) as error:
         raise CommandFailed(str(error)) from None
     finally:
@@ -56,6 +72,7 @@ async def _recover(
     environment: Environment,
     *,
     is_agreed: bool,
+    accepts_loss: bool,
     output: Output,
 ) -> None:
     survivor = look_at_survivor(
@@ -72,24 +89,64 @@ async def _recover(
     await check_others_are_gone(survivor, config, secrets=secrets, environment=environment)
     if not output.json:
         print("\n".join(_report(config, survivor, archive)), flush=True)
-    if not is_agreed and not output.json and has_terminal():
+    has_archive = config.archive is not None or load_archive(folder.stores.state.view) is not None
+    loss = _possible_loss(survivor, archive, has_archive=has_archive)
+    if is_refused := loss is not None and not accepts_loss:
+        is_agreed = False
+    elif not is_agreed and not output.json and has_terminal():
         is_agreed = bool(confirm(f"\nMake {config.node} the only voter?"))  # Nothing else runs on this event loop.
     if is_agreed:
         sealed_file = SealedFile(
             folder.secrets, folder.seal, data=config.data, disk=environment.disk, entropy=environment.entropy
         )
         further = archive.name if isinstance(archive, ArchiveEnd) and _further(survivor, archive) else ""
-        await go_on_alone(config, folder.stores, sealed_file, environment=environment, further_timeline=further)
+        await go_on_alone(
+            config,
+            folder.stores,
+            sealed_file,
+            environment=environment,
+            lacks_writes=loss is not None,
+            further_timeline=further,
+        )
+    is_kept_out = is_agreed and loss is not None
     if output.json:
-        output.result({**_facts(config, survivor, archive), "Recovered": is_agreed})
+        output.result({**_facts(config, survivor, archive), "Recovered": is_agreed, "AwaitsConfirmation": is_kept_out})
+    if is_refused:
+        raise CommandFailed(f"nothing was changed, because {loss}", hint=_ways_out(survivor, archive, has_archive))
     if not is_agreed:
         raise CommandFailed("nothing was changed", hint="use --yes to proceed without a prompt")
+    if not output.json:
+        print(f"\n{config.node} is the only voter of region {config.region} now")
+        print("\n".join([*(KEPT_OUT if is_kept_out else ()), f"start the node: {start_command(config_file)}"]))
+
+
+def _possible_loss(survivor: Survivor, archive: ArchiveEnd | str, *, has_archive: bool) -> str | None:
+    """Returns the reason to think that the survivor lacks writes, if there is one."""
+    if _further(survivor, archive):
+        return "the archive has later writes than this node"
+    if survivor.is_rolled_back:
+        return "this node's disk was rolled back"
+    if survivor.acknowledged > survivor.last_index:
+        return "another member had later writes than this node"
+    if has_archive and isinstance(archive, str):
+        return f"the archive may have later writes than this node: {archive}"
+    return None
+
+
+def _ways_out(survivor: Survivor, archive: ArchiveEnd | str, has_archive: bool) -> str:
+    if _further(survivor, archive):
+        keep = "restore the archive, which keeps them: docs/operate/restore.md"
+    elif has_archive and isinstance(archive, str):
+        keep = "if the archive can't be read, correct that. If it has later writes, restore it"
+    else:
+        keep = "recover a more recent member, if one is left"
+    return f"{keep}. Or add --lose-later-writes, which keeps applications out until you have repeated lost revocations"
 
 
 async def _archive_end(
     config: NodeConfig, config_file: Path, folder: OpenDataDirectory, environment: Environment
 ) -> ArchiveEnd | str:
-    """Returns the archive's end, or the reason why it is unknown. No fault of the archive prevents a recovery."""
+    """Returns the archive's end, or the reason why it is unknown."""
     place, stores = config.stores.get("archive"), folder.stores
     if place is None:
         return "this node has no [archive] setting"
@@ -97,9 +154,12 @@ async def _archive_end(
         if isinstance(place, Bucket):
             use_bucket_variables(default_file(config_file))
         store = open_archive(place, environment)
-        return await find_archive_end(store, config.region, stores.state.view, log_end=stores.log.last_index)
+        end = await find_archive_end(store, config.region, stores.state.view, log_end=stores.log.last_index)
+        if stores.state.view.applied_index < end.index <= stores.log.last_index:
+            await check_same_entries(end, stores.log)
     except (ArchiveNotChecked, CommandFailed, ObjectStoreUnfit) as error:
         return str(error)
+    return end
 
 
 def _further(survivor: Survivor, archive: ArchiveEnd | str) -> int:
@@ -111,7 +171,7 @@ def _archive_facts(survivor: Survivor, archive: ArchiveEnd | str) -> dict[str, A
     if isinstance(archive, str):
         return {"Checked": False, "Reason": archive}
     further = _further(survivor, archive)
-    return {"Checked": True, "Timeline": archive.timeline, "Index": archive.index, "EntriesFurther": further}
+    return {"Checked": True, "Timeline": str(archive.timeline), "Index": archive.index, "EntriesFurther": further}
 
 
 def _archive_line(survivor: Survivor, archive: ArchiveEnd | str) -> str:
@@ -119,10 +179,7 @@ def _archive_line(survivor: Survivor, archive: ArchiveEnd | str) -> str:
         return f"not checked: {archive}"
     if further := _further(survivor, archive):
         return f"is {further} entries further: it ends at entry {archive.index}, in {archive.timeline}"
-    line = f"is no further: it ends at entry {archive.index}"
-    if archive.index > survivor.applied_index:  # A later leader may have replaced the log's uncommitted entries.
-        return f"{line}. Not checked: whether its entries after {survivor.applied_index} are those of this log"
-    return line
+    return f"is no further: it ends at entry {archive.index}"
 
 
 def _facts(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -> dict[str, Any]:
@@ -162,13 +219,9 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
     yield ""
     yield "Later writes are lost: keys created since then are gone, with all data encrypted under them, and"
     if survivor.is_rolled_back:
-        yield "keys disabled since then work again. The member that noticed the rollback has later writes:"
+        yield "so are revocations. The member that noticed the rollback has later writes:"
         yield "recover on a member that wasn't rolled back, such as a standby. Continue here only if none is left."
         yield "If all were rolled back, choose the one whose disk is the most recent."
     else:
-        yield "keys disabled since then work again. If this node served until the quorum was lost, nothing is missing."
+        yield "so are revocations. If this node served until the quorum was lost, nothing is missing."
         yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."
-    if isinstance(archive, str) or archive.index > survivor.applied_index:
-        yield ""
-        yield "If applications made later writes that only the archive has, use `keycluster region restore` instead."
-        yield "After a recovery, `keycluster key take-back` brings lost keys back, but repeats no revocation."

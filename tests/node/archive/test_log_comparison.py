@@ -1,16 +1,19 @@
-"""`region recover` calls an archive no further than the survivor only if its listing shows that."""
+"""`region recover` calls an archive no further than the survivor only if it can show that."""
 
 from types import SimpleNamespace
 
 import pytest
 import trio
 
+from keycluster.cluster.raft.messages import Entry, EntryKind
+from keycluster.cluster.schema.commands import STAMP_BYTES, stamp, time_of
 from keycluster.cluster.schema.region.archive import ArchivedSegment
 from keycluster.node.archive import log_comparison
-from keycluster.node.archive.log_comparison import ArchiveNotChecked, find_archive_end
+from keycluster.node.archive.log_comparison import ArchiveNotChecked, check_same_entries, find_archive_end
 from keycluster.node.archive.names import segment_name, timeline_prefix
 from keycluster.node.object_stores.directory_archive import open_archive
 from keycluster.node.system.environment import real_environment
+from tests.support.node.archive_scene import ALONE, play
 
 OLDER, OWN, NEWER = (f"2027010{day}T000000Z-{'0' * 16}" for day in "123")
 
@@ -74,3 +77,27 @@ async def test_a_silent_store_is_not_checked(monkeypatch):
     monkeypatch.setattr(log_comparison, "LIST_S_MAX", 0.01)
     with pytest.raises(ArchiveNotChecked, match="wasn't listed within"):
         await find_archive_end(SimpleNamespace(folders=hang), "dc", None, log_end=50)
+
+
+@pytest.mark.slow
+def test_a_log_with_other_entries_at_the_archived_indexes_is_not_taken_for_current(monkeypatch):
+    """A leader that was cut off has such a log, which may be longer than the archive."""
+
+    async def body(scene):
+        await scene.caught_up()
+        (node,) = scene.region.up()
+        log = node.running.member.stores.log
+        end = await find_archive_end(scene.store, node.config.region, scene.region.view(), log_end=log.last_index)
+        await check_same_entries(end, log)
+        entries = log_comparison.read_all(log, end.segment.first, end.index + 1)
+        others = [
+            Entry(one.term, one.index, one.kind, stamp(one.payload[STAMP_BYTES:], time_of(one.payload) - 1, 0))
+            for one in entries
+            if one.kind is EntryKind.COMMAND
+        ]
+        monkeypatch.setattr(log_comparison, "read_all", lambda *_: others)
+        with pytest.raises(ArchiveNotChecked, match="may not be those of this node's log"):
+            await check_same_entries(end, log)
+
+    monkeypatch.undo()  # The region's state is real here.
+    play(body, shape=ALONE)
