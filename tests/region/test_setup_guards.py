@@ -112,6 +112,7 @@ def test_a_joining_node_keeps_the_regions_archive(
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "unused")
     assert "s3://other" in run(*machine.join, "--no-bucket", status=2)
+    assert "differs from the region's archive" in run(*machine.join, "--archive", "s3://near", status=2)
     for _ in range(2):
         run(*machine.join, "--bucket", "s3://near")
     config = load_config(machine.config)

@@ -220,7 +220,7 @@ def _new_plan(
         inherited = {} if preview is None else read_shared_settings(preview.settings)
     except ValueError as error:
         raise CommandFailed(str(error), status=2) from None
-    _check_archive(options, inherited.get("archive", {}).get("objects"), dialogue)
+    _check_archive(options, inherited.get("archive", {}).get("objects"))
     return Plan(goal, *merged_config(table, inherited, options), seals, own_table=table)
 
 
@@ -242,14 +242,15 @@ def merged_config(
         raise CommandFailed(str(error), status=2) from None
 
 
-def _check_archive(options: argparse.Namespace, archive: str | None, dialogue: Dialogue) -> None:
+def _check_archive(options: argparse.Namespace, archive: str | None) -> None:
     """Compares a joining node's options with the region's archive. Raises CommandFailed."""
     if archive is None:
         return
     if options.no_bucket and BUCKET_URL.fullmatch(archive):
         raise CommandFailed(f"--no-bucket: the region's archive is in {archive}, and every node needs it", status=2)
     if _stores(options).get("archive", archive) != archive:
-        dialogue.warn(f"--archive differs from the region's archive {archive}: give all nodes the same")
+        # Whenever this node led, it would move the archive, and a restore from the usual place would lack later keys.
+        raise CommandFailed(f"--archive differs from the region's archive {archive}", hint="omit --archive", status=2)
 
 
 def _first_node(options: argparse.Namespace, dialogue: Dialogue, *, is_guided: bool) -> dict[str, Any]:
