@@ -72,7 +72,7 @@ async def test_an_archive_that_is_not_compared_is_no_all_clear(tmp_path):
 
 
 @pytest.mark.parametrize("accepts_loss", [False, True])
-async def test_a_current_survivor_serves_applications_at_once(tmp_path, accepts_loss):
+async def test_a_survivor_that_seems_current_serves_at_once_unless_the_operator_knows_of_a_loss(tmp_path, accepts_loss):
     async with lost_voter(tmp_path, is_stale=False) as region:
         await recover(region, accepts_loss=accepts_loss)
-        assert not await keeps_applications_out(region)
+        assert await keeps_applications_out(region) == accepts_loss

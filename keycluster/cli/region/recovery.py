@@ -53,7 +53,8 @@ def recover_region(
 ) -> None:
     """Makes the node the only voter of its region, if the operator agrees. Blocking. Raises CommandFailed.
 
-    `is_agreed`: the operator has agreed beforehand. `accepts_loss`: they have given --lose-later-writes.
+    `is_agreed`: the operator has agreed beforehand. `accepts_loss`: they have given --lose-later-writes, which keeps
+    applications out even if nothing here shows a loss, because they may know that the node was cut off.
     """
     folder = open_folder(config, environment=environment, for_recovery=True)
     try:
@@ -105,10 +106,10 @@ async def _recover(
             folder.stores,
             sealed_file,
             environment=environment,
-            lacks_writes=loss is not None,
+            lacks_writes=accepts_loss,
             further_timeline=further,
         )
-    is_kept_out = is_agreed and loss is not None
+    is_kept_out = is_agreed and accepts_loss
     if output.json:
         output.result({**_facts(config, survivor, archive), "Recovered": is_agreed, "AwaitsConfirmation": is_kept_out})
     if is_refused:
@@ -224,4 +225,5 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
         yield "If all were rolled back, choose the one whose disk is the most recent."
     else:
         yield "so are revocations. If this node served until the quorum was lost, nothing is missing."
+        yield "If it was down or cut off before that, add --lose-later-writes, and repeat the lost revocations."
         yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."
