@@ -1,12 +1,15 @@
 """The settings that a new replica takes over from its primary. ReplicateKey itself copies none, as in AWS."""
 
 import json
+import re
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, Final
 
 from keycluster.client.key_client import KeyClient
 from keycluster.reports.last_use import if_allowed
+
+_UNIQUE_ID: Final = re.compile(r'"(aida|aroa)[a-z0-9]{12,}')
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +34,25 @@ async def read_primary(client: KeyClient, key: str) -> PrimarySettings:
     )
 
 
-def has_regional_deny(policy: str, region: str) -> bool:
-    """Whether a stored key policy has a Deny whose `Resource` would match no replica in `region`."""
-    return any(
-        statement["Effect"] == "Deny"
-        and not any(fnmatchcase(region, _region_in(each)) for each in _listed(statement.get("Resource", "*")))
-        for statement in _listed(json.loads(policy)["Statement"])
-    )
+def why_not_copyable(policy: str, *, home: str, region: str) -> str | None:
+    """Returns the reason why a Deny of a stored key policy in `home` would mean something else in `region`."""
+    for statement in _listed(json.loads(policy)["Statement"]):
+        if statement["Effect"] != "Deny":
+            continue
+        condition = json.dumps(statement.get("Condition", {})).lower()
+        if not any(fnmatchcase(region, _region_in(each)) for each in _listed(statement.get("Resource", "*"))):
+            return f"a Deny in the primary's policy has no Resource in {region}"
+        if _names(condition, home) and not _names(condition, region):
+            return f"a Deny in the primary's policy has a condition on {home}, but not on {region}"
+        if _UNIQUE_ID.search(condition):
+            return f"a Deny in the primary's policy names a user's or role's unique id, which differs in {region}"
+        if '"kms:resourcealiases"' in condition:
+            return "a Deny in the primary's policy tests the key's aliases, which a replica doesn't get"
+    return None
+
+
+def _names(text: str, region: str) -> bool:
+    return re.search(rf"(?<![\w-]){re.escape(region)}(?![\w-])", text) is not None
 
 
 def _region_in(resource: str) -> str:

@@ -57,6 +57,13 @@ def test_a_replica_gets_the_primarys_policy_tags_and_description(pair, browser):
     assert f"related keys in {EU} have the same material" in view.follow("Disable").warnings[0]
 
 
+def test_a_deny_that_would_lapse_at_the_replica_is_not_copied(pair, browser):
+    regional = deny("kms:Decrypt", "*") | {"Resource": f"arn:aws:kms:{US}:*:key/*"}
+    text = policy(allow("kms:*", pair.site.operator.id), regional)
+    key = pair.us.create_key(multi_region=True, policy=text).key_metadata.key_id
+    assert f"no Resource in {EU}" in checked(browser.get(f"/keys/{key}").follow("Replicate").submit("Review"), 400).text
+
+
 def test_the_form_replicates_a_key_with_the_default_policy(pair, browser):
     key = pair.us.create_key(multi_region=True).key_metadata.key_id
     checked(browser.get(f"/keys/{key}").follow("Replicate").submit("Review").confirm())

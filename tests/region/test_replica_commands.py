@@ -179,6 +179,8 @@ def test_a_replica_gets_its_primarys_policy_and_tags_or_is_refused(pair, tmp_pat
     }
     pair.run(f"key replicate {one} {OTHER} --tag site=away")
     assert settings(pair.away, one) == (settings(pair.home, one)[0], {"class": "secret", "site": "away"})
+    preview = json.loads(pair.run(f"key replicate {OTHER} --all --dry-run --json")[0])
+    assert {key["KeyId"] for key in preview["Keys"] if key["Effect"].startswith("will fail")} == refused.keys()
     status, printed, _ = pair.shell.run(f"key replicate {OTHER} --all --json --region {HOME}")
     assert (status, json.loads(printed)["Failures"].keys()) == (1, refused.keys())
     assert settings(pair.away, other) == settings(pair.home, other)

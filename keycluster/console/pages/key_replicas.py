@@ -8,12 +8,13 @@ from keycluster.cluster.wire.operations import Tag
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.formatting import pretty_json, url
+from keycluster.console.forms import BadInput
 from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
-from keycluster.reports.primary_settings import PrimarySettings, read_primary
+from keycluster.reports.primary_settings import PrimarySettings, read_primary, why_not_copyable
 
 SECTION = Section("Replicas", "/keys")
 
@@ -50,6 +51,8 @@ async def replicate(page: Page) -> Change:
     tags = parse_pairs(fields["tags"].split("\n"), "Tags")
     if primary.policy and policy == _defaults(primary)["policy"].strip():  # Indented, it may be too long.
         policy = primary.policy
+        if reason := why_not_copyable(policy, home=page.region, region=region):
+            raise BadInput(f"Edit the replica's policy: {reason}.")
     if fields["tags"] == _defaults(primary)["tags"].strip():  # Lines can't express a tag key that contains "=".
         tags = primary.tags or {}
     impact = Impact(
