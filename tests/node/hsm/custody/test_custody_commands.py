@@ -379,6 +379,7 @@ async def test_officers_approve_through_files(tmp_path, hsm, monkeypatch):
         assert "alice, bob: delete the user" in await hsm(f"log {TENANT}")
         assert "must be 300 to 86,400 seconds" in await hsm(f"{change} 1 --valid-for 30 {TENANT}", 2)
         monkeypatch.setattr("keycluster.cli.common.officer_keys.APPROVAL_S_MIN", 1)
+        monkeypatch.setattr("keycluster.node.hsm.custody.commands.APPROVAL_S_MIN", 1)
         await approved(f"{change} 1 --valid-for 1", "alice", "bob")
         assert "expired without approval by 1 of alice, bob" in await hsm(f"quorum off --approvals inbox {TENANT}", 1)
         assert "within 1 s" in await hsm(f"quorum show {TENANT}")
