@@ -61,6 +61,14 @@ def own_files_only(node: str) -> Gap:
     return Gap(0, TIME_MAX, text, ABSENT_NODES)
 
 
+def former_store(node: str, last: int) -> Gap:
+    text = (
+        f"Calls until {_utc(last)} may be missing: node {node} has audit files on its own disk, from before it "
+        "delivered to the present store. An operator can move every node's `objects` directory there."
+    )
+    return Gap(0, last, text)
+
+
 def absent_node(node: str, admitted: int, removed: int | None) -> Gap:
     text = f"Calls at node {node} are missing: it delivered its audit files to a directory that wasn't read."
     return Gap(admitted, TIME_MAX if removed is None else removed, text, ABSENT_NODES)

@@ -11,6 +11,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -20,7 +21,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import Bucket, HelperFailed, HelperProcess, LookupLimits
+from keycluster.cluster.environment import Bucket, Disk, HelperFailed, HelperProcess, LookupLimits
 from keycluster.cluster.wire.errors import (
     KmsError,
     KMSInternalException,
@@ -48,7 +49,7 @@ from keycluster.node.audit.lookup_messages import (
     TrailRequest,
     Verify,
 )
-from keycluster.node.audit.stores import OBJECTS_FOLDER
+from keycluster.node.audit.stores import OBJECTS_FOLDER, left_behind
 from keycluster.node.concurrency.actors import PendingReply
 from keycluster.node.config import NodeConfig
 
@@ -119,10 +120,17 @@ class TrailLookup:
     """Reads the trail for all of a node's request servers. `run` must be running."""
 
     def __init__(
-        self, config: NodeConfig, open_helper: OpenHelper | None, limits: LookupLimits, *, members: Callable[[], int]
+        self,
+        config: NodeConfig,
+        open_helper: OpenHelper | None,
+        limits: LookupLimits,
+        *,
+        members: Callable[[], int],
+        disk: Disk | None = None,
     ) -> None:
-        """`members` returns the number of the region's nodes."""
+        """`members` returns the number of the region's nodes. `disk` has the node's data directory."""
         self._config = config
+        self._disk = disk
         self._open_helper = open_helper
         self._limits = limits
         self._members = members
@@ -142,6 +150,9 @@ class TrailLookup:
         asked: TrailRequest = msgspec.msgpack.decode(question, type=TrailRequest)
         if self._open_helper is None:
             raise OperationNotPermittedException(FAILED_TEXT, detail="this node can't start helper processes")
+        if self._disk is not None and not isinstance(asked, Verify):
+            found = await self._disk.run(partial(left_behind, self._config, self._disk))
+            asked = replace(asked, completeness=replace(asked.completeness, gaps=(*asked.completeness.gaps, *found)))
         answer = await (self._search(asked) if isinstance(asked, Search) else self._report(asked))
         return msgspec.msgpack.encode(answer)
 

@@ -18,6 +18,7 @@ from keycluster.node.audit.digests.signing_key import DigestKey
 REMOVED: Final = "removed"
 FOR_AGE: Final = "keep_days"
 FOR_SPACE: Final = "keep_bytes"
+FOR_SHORTAGE: Final = "disk"
 MINUTE_FORMAT: Final = "%Y%m%dT%H%M"
 NOTES_BYTES_MAX: Final = 64 << 20
 """Maximum size of a notes file. It keeps every account's newest note, and this is enough for 80,000 accounts."""
@@ -31,7 +32,7 @@ class Removal(Struct, frozen=True, kw_only=True, omit_defaults=True):
     time: str
     """Time of the removal, by the clock of the node that removed the files."""
     reason: str
-    """`FOR_AGE`, or `FOR_SPACE` if the trail exceeded `keep_bytes` or its disk ran short."""
+    """`FOR_AGE`, `FOR_SPACE` if the trail exceeded `keep_bytes`, or `FOR_SHORTAGE` if its disk ran short."""
     files: int
     bytes: int
     first: str

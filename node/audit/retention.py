@@ -33,6 +33,7 @@ from keycluster.node.audit.digests.content import TIME_FORMAT
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.removals import (
     FOR_AGE,
+    FOR_SHORTAGE,
     FOR_SPACE,
     MINUTE_FORMAT,
     REMOVED,
@@ -225,6 +226,7 @@ class Retention:
     async def _cut_down(self, account: str, size: Space, limit: Space) -> None:
         """Deletes the account's oldest files until the rest is within the limit."""
         days = await self._disk.run(partial(self._trail.days, account))
+        reason = FOR_SHORTAGE if self._keep_bytes is None else FOR_SPACE
         for day in sorted(days, key=lambda day: (day < _DATED, day)):
             if not size.exceeds(limit):
                 break
@@ -233,7 +235,7 @@ class Retention:
                 if size.exceeds(limit):
                     files.append(file)
                     size -= file.space
-            await self._announce(_with_files(self._removal(FOR_SPACE, account), files))
+            await self._announce(_with_files(self._removal(reason, account), files))
             await self._delete(account, day, files)
 
     def _room(self) -> Space:
@@ -302,7 +304,7 @@ class Retention:
 
     def _remember_cuts(self, removals: Iterable[Removal]) -> None:
         for removal in removals:
-            if removal.reason == FOR_SPACE:
+            if removal.reason == FOR_SHORTAGE:
                 with suppress(ValueError):
                     cut_at = datetime.strptime(removal.time, TIME_FORMAT).replace(tzinfo=UTC)
                     newest = datetime.strptime(removal.last, MINUTE_FORMAT).replace(tzinfo=UTC)

@@ -1,14 +1,18 @@
 """Opens the object store for a node's audit records: the directory or bucket in its configuration."""
 
+from calendar import timegm
 from collections.abc import Callable
+from datetime import date
 from pathlib import Path
 from typing import NamedTuple
 
-from keycluster.cluster.environment import Bucket, Environment, ObjectStore
+from keycluster.cluster.environment import Bucket, Disk, Environment, ObjectStore
 from keycluster.cluster.schema.records import StateReader
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
+from keycluster.node.audit.gaps import Gap, former_store
 from keycluster.node.audit.node_lists import NodeListWriter
 from keycluster.node.audit.retention import Retention, SigningKey
+from keycluster.node.audit.trail_directory import TrailDirectory
 from keycluster.node.concurrency.actors import ActorSpec, OnFailure
 from keycluster.node.config import NodeConfig
 from keycluster.node.object_stores.directory_store import DirectoryStore
@@ -29,6 +33,19 @@ def place_of(objects: Path | Bucket | None) -> TrailPlace:
     if not isinstance(objects, Bucket):
         return FOLDERS
     return TrailPlace(objects.name, f"{objects.prefix}/" if objects.prefix else "")
+
+
+def left_behind(config: NodeConfig, disk: Disk) -> list[Gap]:
+    """Returns the period of the files that this node kept on its own disk before it got a store. Blocking.
+
+    Nothing in the new store shows that the trail is older, so a bill would lack those calls and seem complete.
+    """
+    own, store = config.data / OBJECTS_FOLDER, config.audit.objects
+    if store is None or store == own:
+        return []
+    trail = TrailDirectory(own, disk, config.region)
+    newest = max(map(trail.newest_day, trail.accounts()), default=date.min)
+    return [] if newest == date.min else [former_store(config.node, timegm((*newest.timetuple()[:3], 23, 59, 59)))]
 
 
 def object_store(

@@ -3,6 +3,8 @@
 import csv
 import io
 import json
+import shutil
+from dataclasses import replace
 
 import pytest
 import trio
@@ -55,6 +57,23 @@ async def test_a_search_for_a_key_that_may_be_another_accounts_is_not_complete(t
             assert "incomplete: " in patient.errors
             assert f"Searched only account {ACCOUNT}. Records are delivered until" in patient.errors
         await patient.run("audit usage")
+
+
+async def test_calls_from_before_a_change_of_store_are_missing_until_their_files_are_moved(tmp_path):
+    async with patient_region(tmp_path) as patient:
+        region, store = patient.region, tmp_path / "store"
+        await patient.run("key create")
+        await patient.restart("n0", audit=replace(region.config("n0").audit, objects=store))
+        await region.all_serve()
+        await patient.run("audit usage", status=1)
+        assert "from before it delivered to the present store" in patient.errors
+        await patient.run("audit query --operation CreateKey")
+        assert "Complete" not in patient.errors
+
+        shutil.copytree(region.data("n0") / "objects", store, dirs_exist_ok=True)
+        shutil.rmtree(region.data("n0") / "objects")
+        await patient.run("audit query --operation CreateKey")
+        assert ("CreateKey" in patient.output, "Complete" in patient.errors) == (True, True)
 
 
 async def test_a_node_list_keeps_a_removed_node_with_the_time(tmp_path, monkeypatch):

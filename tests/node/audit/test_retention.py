@@ -239,6 +239,14 @@ async def test_the_trail_leaves_its_node_more_room_than_doctor_asks_for(autojump
     assert left(disk) == set(files[81:])
 
 
+async def test_a_removal_for_a_former_limit_is_no_shortage(autojump_clock):
+    disk = filled(*of_today(100))
+    await retention_on(disk, keep_bytes=10 * BLOCK).sweep()
+    unlimited = retention_on(disk)
+    await unlimited.sweep()
+    assert (len(left(disk)), unlimited.warning()) == (9, None)
+
+
 async def test_an_early_removal_is_reported_for_a_month_unless_it_was_asked_for(autojump_clock):
     """The warning survives a restart."""
     disk, clock = filled(*of_today(100)), Clock()
