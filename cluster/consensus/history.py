@@ -6,6 +6,7 @@ replaces them with a snapshot. So each member also reports its newest applied co
 before any entry is sent. A leader has every committed entry (Leader Completeness), unless its history is another one.
 
 Only a leader stops. Both sides of a fork could see it, and the member that was away is the one to keep.
+Any member may be the one that an operator recovers, so all store the reports (node/consensus/peer_histories.py).
 """
 
 from collections.abc import Callable
@@ -25,6 +26,16 @@ class HistoryReport(Struct, frozen=True, array_like=True):
     newest: TermRecord
     rollback: Rollback | None
     """The latest rollback that the member's state has recorded."""
+
+    def is_missed(self, own: TermRecord | None, rollback: Rollback | None) -> bool:
+        """Whether a state with this record of the report's term, and this latest rollback, lacks a reported command.
+
+        A region that has found a rollback since the member left misses nothing: it serves only once an operator has
+        accepted the loss, and the member stops instead (divergence.py, D4).
+        """
+        theirs = self.newest
+        has_it = own is not None and own.first_hash == theirs.first_hash and own.last_index >= theirs.last_index
+        return not has_it and rollback in (None, self.rollback)
 
 
 class HistoryCheck:
@@ -49,18 +60,6 @@ class HistoryCheck:
             if applied < newest.last_index <= core.last_index:
                 continue
             del self.reports[member]
-            if core.membership.is_member(member) and not self._has(newest) and not self._has_noticed_loss(report):
+            if core.membership.is_member(member) and report.is_missed(self._term_record(newest.term), self._rollback()):
                 return f"{member} has applied entry {newest.last_index} of term {newest.term}, which this leader lacks"
         return None
-
-    def _has(self, theirs: TermRecord) -> bool:
-        own = self._term_record(theirs.term)
-        return own is not None and own.first_hash == theirs.first_hash and own.last_index >= theirs.last_index
-
-    def _has_noticed_loss(self, report: HistoryReport) -> bool:
-        """Whether the region has found the rollback in its archive since the member left.
-
-        It then serves only once an operator has accepted the loss, and the member stops instead (divergence.py, D4).
-        """
-        own = self._rollback()
-        return own is not None and own != report.rollback

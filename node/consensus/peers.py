@@ -126,6 +126,10 @@ class PeerReceiver(Protocol):
         """Describes the end of this node's applied history. Returns None if the region's version keeps none."""
         ...
 
+    async def store_history(self, peer: NodeId, report: HistoryReport) -> None:
+        """Stores the report if the peer has applied a command that this node hasn't."""
+        ...
+
     def learn_history(self, peer: NodeId, report: HistoryReport) -> None:
         """Raises RolledBack if this node leads, and lacks a command that the peer has applied."""
         ...
@@ -383,7 +387,7 @@ class Peers:
                 raise PeerProtocolError("the peer did not respond to the hello")
             if answer.versions.newest < receiver.region_version():
                 raise PeerProtocolError(TOO_OLD)
-            self._check_for_rollback(answer)
+            await self._check_for_rollback(answer)
             return answer.versions
         raise PeerProtocolError("the peer did not respond to the hello in time")
 
@@ -399,8 +403,10 @@ class Peers:
             self._versions, self._region, self._node, receiver.known_of(peer), self._timing, receiver.history()
         )
 
-    def _check_for_rollback(self, hello: Hello) -> None:
+    async def _check_for_rollback(self, hello: Hello) -> None:
         receiver = self._require_receiver()
+        if hello.history is not None:  # First, because either check may stop this node.
+            await receiver.store_history(hello.node, hello.history)
         receiver.learn_known_of_me(hello.node, hello.known_of_you)
         if hello.history is not None:
             receiver.learn_history(hello.node, hello.history)
@@ -505,8 +511,9 @@ class Peers:
             farewell = f"the region is in version {version}, which this release doesn't support: install a newer one"
             await self._send(stream, encode_opening(Rejection(farewell)))
             raise PeerProtocolError(TOO_OLD)
-        self._check_for_rollback(hello)
+        # Responds before the check, so that the peer learns of this node's history even if that stops this node.
         await self._send(stream, encode_opening(self._hello(peer)))
+        await self._check_for_rollback(hello)
         return hello.versions
 
     async def _listen_to(self, peer: Peer, versions: Versions, frames: FrameReader) -> None:

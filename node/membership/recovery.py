@@ -13,7 +13,7 @@ All of this is one log transaction, so a crash leaves the node either unchanged 
 still lacks are applied when the data directory is next opened (`cluster/store/recovery.py`).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +21,7 @@ from functools import partial
 import trio
 
 from keycluster.cluster import features
+from keycluster.cluster.consensus.history import HistoryReport
 from keycluster.cluster.environment import DialError, Environment
 from keycluster.cluster.failures import describe_bug
 from keycluster.cluster.invariant import InvariantBroken
@@ -44,11 +45,13 @@ from keycluster.cluster.schema.commands import (
     region_caller,
     stamp,
 )
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import NoteFork
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, RecoverRegion, load_members
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.restore import NoteRollback
+from keycluster.cluster.schema.region.terms import load_terms
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided, name_of
 from keycluster.cluster.store.transaction import StateTx
@@ -56,6 +59,7 @@ from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_call import call_peer
+from keycluster.node.consensus.peer_histories import is_missed
 from keycluster.node.consensus.peer_link import Hello, Rejection, lease_timing
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
@@ -76,10 +80,12 @@ class Survivor:
     last_index: LogIndex
     applied_index: LogIndex
     changed: ClusterTime  # Timestamp of the newest command in the log.
+    complete_until: ClusterTime  # Any writes that it lacks are later. They may have replaced its unapplied entries.
     acknowledged: LogIndex  # The highest index that any member is known to have had on disk.
     others: tuple[MemberRecord, ...]  # The members that recovery would drop.
     void: tuple[str, ...] = ()  # The names of the commands in the log that this release fails at.
     is_rolled_back: bool = False
+    ahead: tuple[NodeId, ...] = ()  # The members that have reported applied commands which this node lacks.
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +98,10 @@ class _FinalState:
     running_ns: int
 
 
-def look_at_survivor(node: NodeId, stores: Stores, *, is_rolled_back: bool = False) -> Survivor:
-    """Inspects a stopped node.
+def look_at_survivor(
+    node: NodeId, stores: Stores, *, is_rolled_back: bool = False, reports: Mapping[NodeId, HistoryReport] | None = None
+) -> Survivor:
+    """Inspects a stopped node. `reports` are those that it has stored (`peer_histories.py`).
 
     Raises `RecoveryRefused` if it can't continue alone, or is already a quorum by itself.
     """
@@ -105,6 +113,9 @@ def look_at_survivor(node: NodeId, stores: Stores, *, is_rolled_back: bool = Fal
         raise RecoveryRefused(f"can't recover {node}: it had only just joined, and lacks one of the domain keys")
     if end.membership.has_quorum([node]) and not is_rolled_back:  # A rolled-back node has no other way to start.
         raise RecoveryRefused(f"{node} is already a majority of its region's voters: start it normally")
+    missed = {
+        peer: one for peer, one in (reports or {}).items() if end.membership.is_member(peer) and _lacks(stores, one)
+    }
     return Survivor(
         term=log.term(log.last_index),
         last_index=log.last_index,
@@ -114,7 +125,27 @@ def look_at_survivor(node: NodeId, stores: Stores, *, is_rolled_back: bool = Fal
         others=tuple(member for member in members if member.node != node),
         void=tuple(name_of(entry) for entry, is_void in _missing_decisions(stores, []) if is_void),
         is_rolled_back=is_rolled_back,
+        ahead=tuple(sorted(missed)),
+        complete_until=min((_time_of_fork(stores, report) for report in missed.values()), default=applied_time(view)),
     )
+
+
+def _lacks(stores: Stores, report: HistoryReport) -> bool:
+    log, view, index = stores.log, stores.state.view, report.newest.last_index
+    is_unapplied = view.applied_index < index <= log.last_index and log.term(index) == report.newest.term
+    return not is_unapplied and is_missed(report, view)
+
+
+def _time_of_fork(stores: Stores, report: HistoryReport) -> ClusterTime:
+    """Returns a time before the reported history left this one.
+
+    A node that has run since its rollback has commands that are newer than those that it lost.
+    """
+    state = stores.state.view
+    if applied_time(state) <= report.newest.time:
+        return applied_time(state)
+    terms = load_terms(state, limit=state.count(Table.TERMS))
+    return next((own.time for own in terms if own.time <= report.newest.time), ClusterTime(1))
 
 
 async def check_others_are_gone(
@@ -144,12 +175,12 @@ async def go_on_alone(
     sealed_file: SealedFile,
     *,
     environment: Environment,
-    lacks_writes: bool = False,
+    lacks_writes_since: ClusterTime | None = None,
     further_timeline: str = "",
 ) -> None:
     """Makes the node its region's only voter.
 
-    With `lacks_writes`, the region rejects older credentials until an operator confirms it. It warns of
+    With `lacks_writes_since`, the region rejects older credentials until an operator confirms it. It warns of
     `further_timeline`, whose later writes it loses.
 
     Raises `RecoveryRefused`, or `StoreError`, after which the node may or may not be recovered.
@@ -159,19 +190,25 @@ async def go_on_alone(
     """
     await trio.sleep((config.timing.election_ns + config.timing.lease_ns) / SECOND)
     now = environment.clock.wall()
-    decide = partial(_decide, lacks_writes=lacks_writes, further_timeline=further_timeline)
+    decide = partial(_decide, lost_since=lacks_writes_since, further_timeline=further_timeline)
     await environment.disk.run(lambda: decide(config.node, stores, sealed_file, now))
     # Last, so that a crash can't let the node start with its old membership. The recovery can be repeated.
     await environment.disk.run(lambda: environment.disk.remove(config.data / ROLLED_BACK_NAME))
 
 
 def _decide(
-    node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime, *, lacks_writes: bool, further_timeline: str
+    node: NodeId,
+    stores: Stores,
+    sealed_file: SealedFile,
+    now: WallTime,
+    *,
+    lost_since: ClusterTime | None,
+    further_timeline: str,
 ) -> None:
     log, end = stores.log, _end_of(stores)
     term = Term(log.hard_state.term + 1)
-    bodies = [RecoverRegion(node), *(_rollback(stores, further_timeline) if lacks_writes else ())]
-    needed = features.RECOVERY_AS_ROLLBACK if lacks_writes else features.MAJORITY_RECOVERY
+    bodies = [RecoverRegion(node), *(() if lost_since is None else _rollback(stores, lost_since, further_timeline))]
+    needed = features.MAJORITY_RECOVERY if lost_since is None else features.RECOVERY_AS_ROLLBACK
     version = max(end.version, needed.since)
     commands = [encode_command(body, region_caller(node)) for body in bodies]
     content = [
@@ -193,11 +230,10 @@ def _decide(
     finish_recovery(log, stores.state)
 
 
-def _rollback(stores: Stores, further_timeline: str) -> Iterator[CommandBody]:
+def _rollback(stores: Stores, lost_since: ClusterTime, further_timeline: str) -> Iterator[CommandBody]:
     """Yields the commands that keep applications out. They follow RecoverRegion, which has left the timeline."""
     view, last = stores.state.view, stores.log.last_index
-    # The replay begins at the applied state, because the lost writes may have replaced the rest of the log.
-    yield NoteRollback(timeline="", after=last, backup_time=applied_time(view), archived=last)
+    yield NoteRollback(timeline="", after=last, backup_time=lost_since, archived=last)
     region = load_region(view)
     if contested := further_timeline or (region is not None and region.contested_timeline):
         yield NoteFork(contested)

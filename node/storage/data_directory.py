@@ -42,6 +42,7 @@ from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
 MARK_NAME = "unfinished"
 DROPPED_NAME = "dropped"
 ROLLED_BACK_NAME = "rolled-back"
+PEER_HISTORIES_NAME = "peer-histories"
 LOCK_NAME = "lock"
 LOG_FOLDER = "log"
 STATE_FOLDER = "state"
@@ -77,7 +78,7 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
         disk.replace(data / MARK_NAME, MARK)
         for path in remains:
             disk.remove(path)
-        for marker in (DROPPED_NAME, ROLLED_BACK_NAME):
+        for marker in (DROPPED_NAME, ROLLED_BACK_NAME, PEER_HISTORIES_NAME):
             if marker in disk.list(data):
                 disk.remove(data / marker)
         if not keep_pending:

@@ -1,5 +1,6 @@
-"""`region recover` admits applications at once only if the archive shows that the survivor lacks no write."""
+"""`region recover` admits applications at once only if nothing shows that the survivor may lack a write."""
 
+import shutil
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -10,11 +11,14 @@ import trio
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.region.recovery import recover_region
 from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.node.config import ArchiveConfig
-from keycluster.node.system.environment import real_environment
+from keycluster.node.consensus.peer_histories import read_reports
+from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.node.linked_regions import EAST, RECOVERY_KEY, operator_of, running_region
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -41,9 +45,9 @@ async def lost_voter(folder, *, is_stale):
         yield region
 
 
-async def recover(region, *, accepts_loss, **settings):
-    options = {"config_file": region.config_file("n1"), "environment": real_environment(), "output": Output(json=False)}
-    config = replace(region.config("n1"), **settings)
+async def recover(region, name="n1", *, accepts_loss, **settings):
+    options = {"config_file": region.config_file(name), "environment": real_environment(), "output": Output(json=False)}
+    config = replace(region.config(name), **settings)
     await trio.to_thread.run_sync(partial(recover_region, config, is_agreed=True, accepts_loss=accepts_loss, **options))
 
 
@@ -76,3 +80,47 @@ async def test_a_survivor_that_seems_current_serves_at_once_unless_the_operator_
     async with lost_voter(tmp_path, is_stale=False) as region:
         await recover(region, accepts_loss=accepts_loss)
         assert await keeps_applications_out(region) == accepts_loss
+
+
+@pytest.mark.parametrize("name", ["n0", "n1", "standby"])
+async def test_after_a_fork_no_member_passes_for_complete(tmp_path, name):
+    """Two voters are rolled back and serve. The standby's return stops only the one that leads."""
+    voters = ("n0", "n1")
+    async with running_region(tmp_path / "region", EAST, nodes=2) as region:
+
+        async def start_voters():
+            for voter in voters:
+                await region.start(voter)
+            await region.all_serve(voters=2)
+
+        await region.join("standby", az="c", role=MemberRole.LEARNER)
+        await region.all_serve(voters=2)
+        for voter in voters:
+            await region.kill(voter)
+            shutil.copytree(region.data(voter), tmp_path / voter)
+        await start_voters()
+        await region.create_key("n0")
+        lost_at = applied_time(region.node("standby").member.consensus.view)
+        for each in ("standby", *voters):
+            await region.kill(each)
+        for voter in voters:
+            shutil.rmtree(region.data(voter))
+            (tmp_path / voter).rename(region.data(voter))
+        await start_voters()
+        for _ in range(3):
+            await region.create_key("n0")
+        leader = await region.leader()
+        await region.start("standby")
+        await region.failure_of(leader)
+        heard = {"standby": leader} | dict.fromkeys(voters, "standby")
+        await until(lambda: all(peer in read_reports(region.data(each), RealDisk()) for each, peer in heard.items()))
+        for each in list(region.running):
+            await region.kill(each)
+
+        with pytest.raises(CommandFailed, match="had writes that this node lacks"):
+            await recover(region, name, accepts_loss=False)
+        await recover(region, name, accepts_loss=True)
+        await region.start(name)
+        await region.all_serve(voters=1)
+        replays_from = load_region(region.node(name).member.consensus.view).backup_time
+        assert replays_from == lost_at if name == "standby" else 1 < replays_from < lost_at

@@ -5,6 +5,7 @@ from hashlib import sha256
 from keycluster.cluster import features
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.records import StateWriter, Table, store
+from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.terms import TermRecord, load_term, term_row
 
 
@@ -17,4 +18,5 @@ def note_command(state: StateWriter, entry: Entry, version: int) -> None:
     if version >= features.TERM_HISTORY.since:
         known = load_term(state, entry.term)
         first_hash = sha256(entry.payload).digest()[:16] if known is None else known.first_hash
-        store(state, Table.TERMS, term_row(entry.term), TermRecord(entry.term, first_hash, entry.index))
+        record = TermRecord(entry.term, first_hash, entry.index, applied_time(state))
+        store(state, Table.TERMS, term_row(entry.term), record)

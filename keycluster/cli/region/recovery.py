@@ -21,6 +21,7 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, check_same_entries, find_archive_end
 from keycluster.node.config import NodeConfig, node_hosts
+from keycluster.node.consensus.peer_histories import read_reports
 from keycluster.node.daemon.kms import OpenDataDirectory, open_folder
 from keycluster.node.daemon.service_variables import default_file
 from keycluster.node.identity.certificates import certified_for
@@ -77,7 +78,10 @@ async def _recover(
     output: Output,
 ) -> None:
     survivor = look_at_survivor(
-        config.node, folder.stores, is_rolled_back=is_rolled_back(config.data, environment.disk)
+        config.node,
+        folder.stores,
+        is_rolled_back=is_rolled_back(config.data, environment.disk),
+        reports=read_reports(config.data, environment.disk),
     )
     secrets = certified_for(
         *node_hosts(config),
@@ -106,7 +110,7 @@ async def _recover(
             folder.stores,
             sealed_file,
             environment=environment,
-            lacks_writes=accepts_loss,
+            lacks_writes_since=survivor.complete_until if accepts_loss else None,
             further_timeline=further,
         )
     is_kept_out = is_agreed and accepts_loss
@@ -127,6 +131,8 @@ def _possible_loss(survivor: Survivor, archive: ArchiveEnd | str, *, has_archive
         return "the archive has later writes than this node"
     if survivor.is_rolled_back:
         return "this node's disk was rolled back"
+    if survivor.ahead:
+        return f"{', '.join(survivor.ahead)} had writes that this node lacks"
     if survivor.acknowledged > survivor.last_index:
         return "another member had later writes than this node"
     if has_archive and isinstance(archive, str):
@@ -192,6 +198,7 @@ def _facts(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) ->
         "Applied": survivor.applied_index,
         "NewestChange": survivor.changed / SECOND,
         "EntriesMissing": max(survivor.acknowledged - survivor.last_index, _further(survivor, archive)),
+        "MembersAhead": list(survivor.ahead),
         "RolledBack": survivor.is_rolled_back,
         "Archive": _archive_facts(survivor, archive),
         "VoidCommands": list(survivor.void),
@@ -210,6 +217,9 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
     yield f"its state      has all up to entry {survivor.applied_index}; the rest of the log is added"
     if survivor.is_rolled_back:
         yield "known missing  entries that it had acknowledged: its disk was ROLLED BACK"
+    elif survivor.ahead:
+        since = when(survivor.complete_until / SECOND)
+        yield f"known missing  writes after {since}, which {', '.join(survivor.ahead)} had"
     else:
         yield f"known missing  {f'{missing} entries, which another member had' if missing else 'nothing'}"
     yield f"the archive    {printable(_archive_line(survivor, archive))}"

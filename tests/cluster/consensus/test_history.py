@@ -1,5 +1,6 @@
 """A leader takes a member's report for a loss only if no correct run could have produced it."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -8,12 +9,14 @@ from keycluster.cluster.consensus.history import HistoryCheck, HistoryReport
 from keycluster.cluster.raft.membership import Membership
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import STAMP_BYTES
-from keycluster.cluster.schema.region.terms import TermRecord, load_newest_term
+from keycluster.cluster.schema.region import terms
+from keycluster.cluster.schema.region.terms import load_newest_term
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.state_machine.voiding import apply_as_decided
 from keycluster.cluster.versions import KNOWN
 from tests.support.identity_machine import IdentityMachine
 
+TermRecord = partial(terms.TermRecord, time=0)
 OWN = {3: TermRecord(3, b"three", 20), 5: TermRecord(5, b"five", 30)}
 
 

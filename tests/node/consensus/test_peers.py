@@ -107,6 +107,9 @@ class Member:
     def history(self) -> None:
         return None
 
+    async def store_history(self, peer: NodeId, report: object) -> None:
+        pass
+
     def learn_history(self, peer: NodeId, report: object) -> None:
         raise AssertionError("no member of these tests has a history")
 
