@@ -10,7 +10,7 @@ from keycluster.cluster.environment import Bucket, Disk, Environment, ObjectStor
 from keycluster.cluster.schema.records import StateReader
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace
 from keycluster.node.audit.gaps import Gap, former_store
-from keycluster.node.audit.node_lists import NodeListWriter
+from keycluster.node.audit.node_list_writer import NodeListWriter
 from keycluster.node.audit.retention import Retention, SigningKey
 from keycluster.node.audit.trail_directory import TrailDirectory
 from keycluster.node.concurrency.actors import ActorSpec, OnFailure

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from keycluster.node.audit import node_lists
+from keycluster.node.audit import node_list_writer
 from keycluster.node.audit.node_lists import NODE_LISTS
 from tests.support.health.patient import patient_region
 from tests.support.node.region_in_process import ACCOUNT
@@ -29,7 +29,7 @@ def listed_by_n0(folder, node):
 
 
 async def test_a_bill_without_every_nodes_files_fails(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_lists, "POLL_S", 0.05)
+    monkeypatch.setattr(node_list_writer, "POLL_S", 0.05)
     async with patient_region(tmp_path, azs="abc") as patient:
         await patient.run("key create")
         await patient.run("audit usage", status=1)
@@ -77,7 +77,7 @@ async def test_calls_from_before_a_change_of_store_are_missing_until_their_files
 
 
 async def test_a_node_list_keeps_a_removed_node_with_the_time(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_lists, "POLL_S", 0.05)
+    monkeypatch.setattr(node_list_writer, "POLL_S", 0.05)
     async with patient_region(tmp_path, azs="abc") as patient:
         await patient.region.join("n3", az="a")
 
