@@ -175,15 +175,15 @@ def test_a_stored_policy_that_allows_less_than_it_says_gets_a_warning(cli):
     assert "allows nothing here" in cli.stderr("iam managed-policy attach aws/AmazonS3FullAccess --role vpc", 0)
 
 
-def test_a_claim_of_an_unregistered_issuer_gets_a_warning(cli):
+def test_a_claim_of_an_unregistered_issuer_gets_a_warning_in_an_allow_and_fails_a_deny(cli, capfd):
     name = URL.removeprefix("https://")
     Path("issuer.json").write_bytes(key_set(TokenIssuer("EdDSA")))
     cli.ok(f"iam issuer register {URL} --jwks issuer.json")
     cli.ok("iam role create pods --trusts root")
     for number, (issuer, is_warned) in enumerate(((name, False), (f"x{name}", True))):
         condition = {"StringEquals": {f"{issuer}:sub": "job"}}
-        Path("key.json").write_text(policy(allow("kms:*", ACCOUNT), deny("kms:Decrypt", "*", Condition=condition)))
-        Path("own.json").write_text(policy(deny("kms:*", Condition=condition)))
+        Path("key.json").write_text(policy(allow("kms:*", ACCOUNT), allow("kms:Decrypt", "*", Condition=condition)))
+        Path("own.json").write_text(policy(allow("kms:*", Condition=condition)))
         for line in (
             f"key create --alias alias/pods{number} --policy key.json",
             f"key put-policy alias/pods{number} key.json",
@@ -195,6 +195,9 @@ def test_a_claim_of_an_unregistered_issuer_gets_a_warning(cli):
             f"iam managed-policy update pods{number} --document own.json",
         ):
             assert ("isn't a registered issuer" in cli.everything(line)) is is_warned, line
+    Path("own.json").write_text(policy(deny("kms:*", Condition=condition)))
+    assert main(["iam", "policy", "put", "p", "--role", "pods", "--document", "own.json"]) == 1
+    assert f"x{name}" in capfd.readouterr().err
 
 
 def test_the_blocking_client_has_the_operations_too(region):

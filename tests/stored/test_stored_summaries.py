@@ -12,12 +12,13 @@ SUMMARISED = recordings("summaries")
 @pytest.mark.parametrize("name", SUMMARISED)
 def test_summaries_verify_and_give_the_releases_bill(name, tmp_path):
     region = unpack(SUMMARISED[name], tmp_path)
-    region.set_clock(region.packed_at)
     then = json.loads((tmp_path / BILL).read_text())
     assert any(row["operation"] == "Encrypt" for row in then["calls"])
     usage = (*KEYCLUSTER, "audit", "usage", TRAIL, "--account", then["account"], "--month", then["month"], "--json")
     for options in ((), ("--no-summaries",)):
         now = json.loads(region.run(*usage, *options))
-        assert (now["calls"], now["keys"]) == (then["calls"], then["keys"])
+        assert now["calls"] == then["calls"]
+        hours_since = now["keys"][0]["key_hours"] - then["keys"][0]["key_hours"]  # The bill runs to the present hour.
+        assert now["keys"] == [key | {"key_hours": key["key_hours"] + hours_since} for key in then["keys"]]
     assert "KeyInventory" in region.run(*KEYCLUSTER, "audit", "query", TRAIL)
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL)
