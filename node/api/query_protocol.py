@@ -15,6 +15,7 @@ STS; botocore's serializer and parser, against which it is tested.
 import re
 from binascii import a2b_qp
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final, Generic, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -146,6 +147,7 @@ def _boolean(field: "str | Fields") -> Any:
     return field == "true" if field in ("true", "false") else field
 
 
+@cache
 def _structure_reader(kind: type[msgspec.Struct]) -> _Reader:
     hints = get_type_hints(kind)
     readers = {field.encode_name: _reader(hints[field.name]) for field in msgspec.structs.fields(kind)}

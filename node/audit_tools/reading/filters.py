@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
-from fnmatch import fnmatchcase
+from fnmatch import translate
+from functools import cache
 from typing import Final
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN, is_key_id
@@ -41,13 +42,14 @@ class NeverMatches(ValueError):
 def operations_named(text: str) -> frozenset[str]:
     """Returns the catalogue names that match `Decrypt`, `kms:decrypt`, a policy action, or a pattern like
     `kms:List*`."""
-    pattern = text.lower().replace("[", "[[]")
-    found = frozenset(name for name in EVENT_NAMES if any(fnmatchcase(one, pattern) for one in _spellings(name)))
+    matches = re.compile(translate(text.lower().replace("[", "[[]"))).match
+    found = frozenset(name for name in EVENT_NAMES if any(map(matches, _spellings(name))))
     if not found:
         raise NeverMatches(f"there is no operation {quoted(text)}{_suggestion(title_of(text), EVENT_NAMES)}")
     return found
 
 
+@cache
 def _spellings(name: str) -> list[str]:
     operation = OPERATIONS.get(name)
     if operation is None:

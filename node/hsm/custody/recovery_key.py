@@ -90,7 +90,7 @@ def open_recovery_key(
         if hmac.compare_digest(record.tag, _tag(record, shared.authentication_key, cluster_id, ca)):
             content = entropy.unwrap(record.sealed, key_pair=shared.key_pair, info=LABEL)
             rsa_key, ca_key = msgspec.msgpack.decode(content, type=tuple[bytes, bytes])
-            loaded = load_der_private_key(rsa_key, None)
+            loaded = load_der_private_key(rsa_key, None, unsafe_skip_rsa_key_validation=True)  # The tag vouches for it.
             assert isinstance(loaded, rsa.RSAPrivateKey)
             return RecoveredSecrets(loaded, Tenant(cluster_id, Authority(AuthorityName.PEER, ca, ca_key)))
     except (WrapError, msgspec.MsgspecError):
