@@ -99,7 +99,8 @@ def test_an_open_file_is_appended_to(name: str, tmp_path: Path) -> None:
 def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, tmp_path: Path) -> None:
     """The partial output is plaintext. The process dies by the signal, as its parent expects."""
     program = (
-        "import sys, time; from pathlib import Path; from keycluster.cli.common import files\n"
+        "import signal, sys, time; from pathlib import Path; from keycluster.cli.common import files\n"
+        "signal.signal(signal.SIGHUP, signal.SIG_DFL)\n"  # Under nohup, it would inherit an ignored one.
         "if sys.argv[2] == 'False': del files.os.O_TMPFILE\n"
         "with files.written(Path(sys.argv[1])) as file:\n"
         "    file.write(b'secret'); print('ready', flush=True)\n"

@@ -1,9 +1,7 @@
 """Blob v1 decrypts only if it is intact, and only with its own backing key and encryption context."""
 
 import copy
-import os
 import pickle
-import timeit
 from hashlib import sha256
 
 import pytest
@@ -226,17 +224,3 @@ def test_blob_key_shows_no_key_and_is_not_copied() -> None:
     for leak in (pickle.dumps, copy.copy, copy.deepcopy):
         with pytest.raises(TypeError):
             leak(KEY)
-
-
-def test_blob_speed_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    """Prints the hot path's time for 1 KiB, including system randomness. It sets no limit."""
-    plaintext = bytes(1024)
-    whole = KEY.encrypt(plaintext, CONTEXT, RANDOM)
-    with capsys.disabled():
-        for name, work in (
-            ("encrypt", lambda: KEY.encrypt(plaintext, CONTEXT, os.urandom(28))),
-            ("parse and decrypt", lambda: KEY.decrypt(parse_blob(whole), CONTEXT)),
-        ):
-            print(
-                f"\nblob, {name} 1 KiB: {min(timeit.repeat(work, number=2000, repeat=3)) / 2000 * 1e6:.1f} µs", end=""
-            )
