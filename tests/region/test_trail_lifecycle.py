@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from keycluster.node.audit.node_lists import NODE_LISTS
 from tests.support.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE, assert_valid, serving
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.support.region.machines import WAIT_S_MAX, Machines
@@ -82,6 +83,8 @@ def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
     found(machines, "")
     join(machines, "b1", 'objects = "trail"', processes=2)
     blocker = machines.folder / "b1" / "trail"
+    wait_for(lambda: any('"b1"' in one.read_text() for one in blocker.glob(f"{NODE_LISTS}*.json")))
+    blocker.rename(blocker.with_name("moved"))
     blocker.write_bytes(b"a file where the directory should be")
     refused = command(machines, "remove", "b1")
     assert refused.returncode == 1
