@@ -10,7 +10,8 @@ INSTALLED := $(VENV)/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo help wheels package release sim lint api lock clean
-.PHONY: test test-slow test-all test-compiled test-integrations test-nightly test-nightly-tier test-planted test-full
+.PHONY: test test-slow test-all test-compiled test-integrations test-nightly test-nightly-tier test-full
+.PHONY: search search-tier test-planted
 
 demo: $(INSTALLED) ## run the demonstration on a local region
 	@$(BIN)/python -m keycluster.cli.demo
@@ -23,9 +24,9 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(TEST_O
 COMPILED_PYTEST = $(BIN)/python -m tests.compiled.run $(TEST_OPTIONS)
 PLANTED = $(BIN)/python -m keycluster.simulations.planted --jobs 2
 
-# Small tests with real processes wait for half of their time, so three files at a time keep two cores busy. Large ones
-# load the machine, and with more than two at a time their processes would miss deadlines.
-WORKERS ?= 3
+# Slow tests wait for more than half of their time, so five files at a time keep two cores busy. Nightly and full-size
+# ones load the machine, and with as many at a time their processes would miss deadlines.
+WORKERS ?= 5
 
 test: $(INSTALLED) ## run the quick tests
 	$(PYTEST) --numprocesses 2 --tier quick
@@ -48,13 +49,19 @@ test-compiled: $(INSTALLED) ## test the compiled wheel
 test-integrations: $(INSTALLED) programs ## test third-party programs against real regions
 	$(PYTEST) --numprocesses 2 tests/integrations
 
-# Runs all four parts even if one fails, so that one fault doesn't hide another until the next night.
-test-nightly: ## run the nightly tests, test-compiled, sim and test-planted
-	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips --fresh-seeds $(TEST_OPTIONS)" \
-		test-nightly-tier test-compiled sim test-planted
+# This and `search` run all their parts even if one fails, so that one fault doesn't hide another until the next night.
+test-nightly: ## run the nightly tests and test-compiled
+	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips $(TEST_OPTIONS)" test-nightly-tier test-compiled
 
 test-nightly-tier: test-programs iam-simulate minio
-	$(PYTEST) --numprocesses $(WORKERS) --tier nightly
+	$(PYTEST) --numprocesses 3 --tier nightly
+
+# Unlike the tests, this tries something new each time, so it can fail at a commit that has passed.
+search: ## run the property tests with new examples, sim and test-planted
+	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips --fresh-seeds $(TEST_OPTIONS)" search-tier sim test-planted
+
+search-tier: test-programs iam-simulate
+	$(PYTEST) --numprocesses 2 --tier search
 
 # Searches for today's share of the planted bugs. Any PLANTED_DAYS days in a row cover them all.
 PLANTED_DAYS := 14

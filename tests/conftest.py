@@ -1,6 +1,7 @@
 """Settings for all tests: their tiers, their seeds and the order of files."""
 
 import gc
+import inspect
 import os
 import signal
 from collections.abc import Iterator
@@ -12,7 +13,8 @@ pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.seeding", "tests.support.tiers"]
 
 LONG = [
-    Path(__file__).with_name(name) for name in ("runbook", "region", "stored", "simulations", "examples", "cli", "node")
+    Path(__file__).with_name(name)
+    for name in ("runbook", "health", "region", "stored", "console", "simulations", "examples", "cli", "node")
 ]
 """The directories with the longest files. They start first, because a long file that started last would run alone."""
 
@@ -36,6 +38,21 @@ def pytest_collection():
         return (yield)
     finally:
         gc.enable()
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    if item.get_closest_marker("virtual_time") and inspect.iscoroutinefunction(item.obj):
+        from tests.support.virtual_time import run_in_virtual_time  # Needs Linux, unlike the client's tests.
+
+        item.add_marker(pytest.mark.trio(run=run_in_virtual_time))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    from tests.support import fork_server, full, tiers
+
+    is_slow = tiers.tier_of(item) is tiers.Tier.SLOW
+    fork_server.use(is_slow and not full.FULL and not item.get_closest_marker("cold_start"))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

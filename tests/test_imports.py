@@ -1,6 +1,5 @@
 """Rules for imports that the contracts in `.importlinter` can't express."""
 
-import ast
 import re
 import runpy
 from graphlib import TopologicalSorter
@@ -34,12 +33,9 @@ def test_no_command_imports_another_command(graph):
 def test_no_test_is_imported():
     found = []
     for path in TESTS.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Import | ast.ImportFrom):
-                for alias in node.names:
-                    parts = f"{getattr(node, 'module', None) or ''}.{alias.name}".strip(".").split(".")
-                    if parts[0] == "tests" and any(part.startswith("test_") or part == "conftest" for part in parts):
-                        found.append(f"{path.relative_to(TESTS)}:{node.lineno}")
+        for statement in re.findall(r"(?m)^ *(?:from|import) tests\b(?:[^(\n]*\([^)]*|.*)", path.read_text()):
+            if re.search(r"\b(test_|conftest\b)", statement):
+                found.append(f"{path.relative_to(TESTS)}: {statement}")
     assert found == []
 
 

@@ -6,6 +6,7 @@ Most tests here run pytest with the project's settings on a small tree of tests.
 import ast
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -28,6 +29,8 @@ def test_slow(): pass
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [1, pytest.param(2, marks=pytest.mark.nightly)])
 def test_case(case): pass
+@pytest.mark.search
+def test_planted(): pass
 @pytest.mark.needs_host
 def test_host(): pass
 @given(strategies.booleans())
@@ -108,8 +111,10 @@ def project(tmp_path):
 def pytest_commands_of(script):
     """Returns the pytest commands that the `make` commands in a script or workflow would run."""
     commands = []
-    for arguments in re.findall(r"^(?: *- run: )?make ([\w =-]+)", (ROOT / script).read_text(), re.MULTILINE):
-        make = ["make", "--dry-run", *arguments.split()]
+    for arguments in re.findall(
+        r'^(?: *- run: )?make ((?:[\w =-]|"[^"]*")+)', (ROOT / script).read_text(), re.MULTILINE
+    ):
+        make = ["make", "--dry-run", *shlex.split(arguments)]
         commands += subprocess.check_output(make, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True).splitlines()
     return [command for command in commands if re.search(r"-m (pytest|tests\.compiled\.run) ", command)]
 
@@ -121,6 +126,13 @@ def test_automation_runs_every_tier_without_skips():
     assert any(" tests/compiled " in command for command in commands)
     [integrations] = [one for one in pytest_commands_of(".github/workflows/weekly.yml") if " tests/integrations" in one]
     assert "--no-skips" in integrations
+
+
+def test_the_nightly_tests_search_for_nothing():
+    """Otherwise a commit that has passed could fail the next night."""
+    commands = subprocess.check_output(["make", "--dry-run", "test-nightly"], cwd=ROOT, text=True)
+    assert "--tier nightly" in commands
+    assert re.findall(r"--fresh-seeds|--tier search|test simulate|simulations\.planted", commands) == []
 
 
 @pytest.mark.slow
@@ -149,7 +161,8 @@ def test_markers_and_directories_choose_the_tier(project):
     project.add("tests/region/test_end_to_end.py", END_TO_END)
     assert project.passed("--tier=quick") == {"plain", "smoke", "host", "property"}
     assert project.passed("--tier=slow") == {"slow", "case[1]", "processes"}
-    assert project.passed("--tier=nightly") == {"case[2]", "disaster", "host", "property"}
+    assert project.passed("--tier=nightly") == {"case[2]", "disaster", "host"}
+    assert project.passed("--tier=search") == {"planted", "property"}
 
 
 @pytest.mark.slow

@@ -15,7 +15,11 @@ concurrency:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -29,3 +33,4 @@ jobs:
       - run: .ci/run
         env:
           PYTHON: python3.11 # The oldest supported version.
+          SHARD: ${{ matrix.shard }}/${{ strategy.job-total }}

@@ -1,4 +1,4 @@
-# Runs the tests that take too long for every change, the compiled wheel, fresh seeds and a share of the planted bugs.
+# Runs the tests that take too long for every change. Another job searches with fresh seeds and for planted bugs.
 name: Nightly
 
 on:
@@ -52,6 +52,24 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: make test-nightly
+
+  search:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: requirements.lock
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 20
+      - run: make search
       - uses: actions/upload-artifact@v6
         if: failure()
         with:

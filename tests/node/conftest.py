@@ -1,16 +1,8 @@
-"""Implements the markers `virtual_time` and `real_argon2`."""
-
-import inspect
+"""Implements the marker `real_argon2`."""
 
 import pytest
 
 from tests.support.node.cheap_argon2 import use_cheap_argon2
-from tests.support.node.hsm.virtual_time import run_in_virtual_time
-
-
-def pytest_itemcollected(item: pytest.Function) -> None:
-    if item.get_closest_marker("virtual_time") and inspect.iscoroutinefunction(item.obj):
-        item.add_marker(pytest.mark.trio(run=run_in_virtual_time))
 
 
 @pytest.fixture(autouse=True)

@@ -14,6 +14,7 @@ IN_FLIGHT = 8  # At each node.
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_disconnected_store_gives_nothing_at_any_node(tmp_path: Path) -> None:
     """Contract 2, under load: a key created at one node works at the other immediately, and no call that completes
     after Disconnect has returned decrypts anything. Keys work again after the next Connect."""

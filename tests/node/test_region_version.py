@@ -20,15 +20,10 @@ from keycluster.node.membership.joining import JoinFailed
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.storage.data_directory import open_stores
-from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.virtual_time import current_environment
 
 OLDER = Versions(FIRST, FIRST)
-
-
-@pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 0.05)
 
 
 def version_at(region: RegionInProcess, name: str) -> int:
@@ -37,7 +32,7 @@ def version_at(region: RegionInProcess, name: str) -> int:
 
 def noted(region: RegionInProcess, name: str) -> int:
     """Returns the data directory's version according to `node.sealed`."""
-    config, environment = region.node(name).config, real_environment()
+    config, environment = region.node(name).config, current_environment()
     seal = open_seal(config, disk=environment.disk)
     secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
     return secrets.version
@@ -48,6 +43,7 @@ def warnings(region: RegionInProcess, name: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:
     """An older release and a member that is down both hold it back, and operators are told which."""
     async with region_in_process(tmp_path) as region:
@@ -76,6 +72,7 @@ async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_version_rises_as_far_as_all_members_can_follow(tmp_path: Path) -> None:
     """Where a release was skipped at some nodes, the others are awaited for the rest of the way."""
     async with region_in_process(tmp_path) as region:
@@ -92,6 +89,7 @@ async def test_version_rises_as_far_as_all_members_can_follow(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> None:
     """One that comes back, and one that wants to join: its token isn't used up."""
     async with region_in_process(tmp_path) as region:
@@ -107,6 +105,7 @@ async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It says so before the token is used up."""
     async with region_in_process(tmp_path) as region:
@@ -120,6 +119,7 @@ async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its admission command was built for the older version, and is rebuilt."""
     monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 1e6)
@@ -139,6 +139,7 @@ async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
     """It keeps the version across restarts."""
     async with region_in_process(tmp_path) as region:
@@ -150,6 +151,7 @@ async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_path: Path) -> None:
     """A new member may get the rise by a snapshot instead of the log."""
     async with region_in_process(tmp_path) as region:
@@ -167,6 +169,7 @@ async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path) -> None:
     """Another node's log doesn't open in its directory, so swapping logs can't make a voter forget its vote."""
     async with region_in_process(tmp_path) as region:
@@ -175,7 +178,7 @@ async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path)
         row = partial(load_member, region.node("n0").member.stores.state.view, NodeId("n0"))
         await region.until(lambda: bool(row().hybrid_key))
         registered = row().hybrid_key
-    environment = real_environment()
+    environment = current_environment()
     seal = open_seal(config, disk=environment.disk)
     secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
     assert secrets.hybrid_public == registered
@@ -187,6 +190,7 @@ async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_one_members_hold_binds_the_leader(tmp_path: Path) -> None:
     """Even a learner's. A hold that comes too late doesn't keep its node out."""
     held = max(version for version, fixes in FIXES.items() if fixes) - 1

@@ -1,10 +1,9 @@
-"""A backup of a running region, and the new region that begins with it: whole nodes, real sockets and disks."""
+"""A backup of a running region, and the new region that begins with it: whole nodes."""
 
 from hashlib import sha256
 from pathlib import Path
 
 import pytest
-import trio
 
 from keycluster import KeyClient, errors
 from keycluster.cluster.schema.region.backups import load_recovery_key
@@ -16,12 +15,11 @@ from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.storage.data_directory import DirectoryTaken
-from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
+from tests.support.virtual_time import current_environment
 
 RECOVERY_KEY = derive_recovery_key(b"\1" * 32)
 NEW_ACCESS_KEY = AccessKeySecret("AKIANEWEXAMPLE123456", "anothersecretanothersecret")
-ENVIRONMENT = real_environment()
 
 
 async def fetch(client: KeyClient, path: Path) -> None:
@@ -30,18 +28,16 @@ async def fetch(client: KeyClient, path: Path) -> None:
     content = begun.head
     for number in range(begun.parts):
         content += (await client.at(begun.node_id).read_backup(backup_id=begun.backup_id, number=number)).part
-    await trio.Path(path).write_bytes(content + sha256(content).digest())
+    path.write_bytes(content + sha256(content).digest())
 
 
 def open_backup(path: Path) -> OpenedBackup:
-    disk, entropy = ENVIRONMENT.disk, ENVIRONMENT.entropy
+    disk, entropy = current_environment().disk, current_environment().entropy
     return BackupFile.read(path, disk).open(RECOVERY_KEY, disk=disk, entropy=entropy)
 
 
-async def restore(config: NodeConfig, backup: OpenedBackup) -> RestoredRegion:
-    return await trio.to_thread.run_sync(
-        lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_ACCESS_KEY, environment=ENVIRONMENT)
-    )
+def restore(config: NodeConfig, backup: OpenedBackup) -> RestoredRegion:
+    return restore_region(config, backup, account=ACCOUNT, access_key=NEW_ACCESS_KEY, environment=current_environment())
 
 
 async def set_recovery_key(client: KeyClient) -> None:
@@ -50,6 +46,7 @@ async def set_recovery_key(client: KeyClient) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_old_ciphertexts_open_in_a_restored_region(tmp_path: Path) -> None:
     """All that was acknowledged before the backup is in it. A second node can join the new region under an old name."""
     async with region_in_process(tmp_path) as region:
@@ -70,10 +67,10 @@ async def test_old_ciphertexts_open_in_a_restored_region(tmp_path: Path) -> None
 
         config = region.configure("m0")
         backup = open_backup(tmp_path / "backup")
-        restored = await restore(config, backup)
+        restored = restore(config, backup)
         assert restored.last_change > 0
         with pytest.raises(DirectoryTaken):
-            await restore(config, backup)
+            restore(config, backup)
         await region.start("m0")
         await region.until(region.node("m0").member.consensus.may_serve)
         view = region.node("m0").member.stores.state.view

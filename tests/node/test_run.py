@@ -22,9 +22,9 @@ from keycluster.node.api.limits import NEWCOMERS
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.daemon.kms import failure_of, open_folder
 from keycluster.node.identity.pki import AuthorityName
-from keycluster.node.system.environment import RealDisk, real_environment
 from keycluster.node.system.network import RealNetwork
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.virtual_time import InlineDisk, current_environment
 
 T = TypeVar("T")
 
@@ -38,6 +38,7 @@ async def three_voters(region: RegionInProcess) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_write_is_seen_everywhere_when_it_returns(tmp_path: Path) -> None:
     """Contracts 1 and 2: any node accepts the write, and every serving node applies it before it returns."""
     async with region_in_process(tmp_path) as region:
@@ -50,6 +51,7 @@ async def test_a_write_is_seen_everywhere_when_it_returns(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_killed_leader_loses_nothing(tmp_path: Path) -> None:
     """Contract 4: acknowledged writes survive, a write in flight executes once, and the killed node catches up."""
     async with region_in_process(tmp_path) as region:
@@ -80,6 +82,7 @@ async def test_a_killed_leader_loses_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
     """Where the log is compacted the state is sent whole; afterwards no old copy of it lies around."""
     async with region_in_process(tmp_path) as region:
@@ -111,6 +114,7 @@ async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_learner_serves_without_a_vote(tmp_path: Path) -> None:
     """It gets every entry and a lease, and counts for no majority."""
     async with region_in_process(tmp_path) as region:
@@ -123,6 +127,7 @@ async def test_a_learner_serves_without_a_vote(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_removed_voter_ends(tmp_path: Path) -> None:
     """The region goes on without it; it is told, and must not run on."""
     async with region_in_process(tmp_path) as region:
@@ -136,6 +141,7 @@ async def test_a_removed_voter_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_removed_leader_hands_over_first(tmp_path: Path) -> None:
     """No election timeout is needed, and no leader removes itself."""
     async with region_in_process(tmp_path) as region:
@@ -147,6 +153,7 @@ async def test_a_removed_leader_hands_over_first(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_stopping_leader_hands_over_and_answers(tmp_path: Path) -> None:
     """It hands over without an election timeout, and writes in flight at all nodes complete."""
     async with region_in_process(tmp_path) as region:
@@ -170,6 +177,7 @@ async def test_a_stopping_leader_hands_over_and_answers(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("name", ["n0", "n2"])
 async def test_a_node_that_moved_is_found_at_its_new_addresses(tmp_path: Path, name: str) -> None:
     """Peers dial the old addresses until its row is updated. It sends the update although no one can reach it."""
@@ -191,6 +199,7 @@ async def test_a_node_that_moved_is_found_at_its_new_addresses(tmp_path: Path, n
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_lone_node_that_moved_says_so_too(tmp_path: Path) -> None:
     """It leads, and joiners are told where it is."""
     async with region_in_process(tmp_path) as region:
@@ -224,12 +233,9 @@ async def test_clients_trust_a_node_that_moved_to_another_host(tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_who_stops_holds_up_no_write(tmp_path: Path) -> None:
-    """A node that exited holding a lease would delay writes by up to L, so neither leader nor follower leaves one.
-
-    The leader counts a lease from receipt of the request, which may be delayed on a busy machine. So the test asks
-    the node itself how much of its lease is left.
-    """
+    """A node that exited holding a lease would delay writes by up to L, so neither leader nor follower leaves one."""
     async with region_in_process(tmp_path) as region:
         await three_voters(region)
         for name in ("n1", "n0"):
@@ -248,10 +254,11 @@ def _is_waited_for(region: RegionInProcess, name: str, others: list[str]) -> boo
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_full_disk_holds_a_node_up(tmp_path: Path) -> None:
     """It keeps serving while its lease lasts, reports the problem, and catches up once there is space."""
     async with region_in_process(tmp_path) as region:
-        disk, environment = FullDisk(), real_environment()
+        disk, environment = FullDisk(), current_environment()
         region.environments["n2"] = replace(environment, disk=disk)
         await three_voters(region)
         disk.is_full = True
@@ -290,7 +297,7 @@ class NotedNetwork(RealNetwork):
 async def test_each_port_takes_as_many_connections_as_configured(tmp_path: Path) -> None:
     """The limit is each section's `connections_max`. The servers themselves reject the last connections."""
     async with region_in_process(tmp_path) as region:
-        network, environment = NotedNetwork(), real_environment()
+        network, environment = NotedNetwork(), current_environment()
         region.environments["n0"] = replace(environment, network=network)
         await region.found("n0")
         config = region.node("n0").config
@@ -302,6 +309,7 @@ async def test_each_port_takes_as_many_connections_as_configured(tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_rolled_back_node_ends(tmp_path: Path) -> None:
     """It acknowledged more than its disk holds: it may neither vote nor serve (security.md, 5)."""
     async with region_in_process(tmp_path) as region:
@@ -340,7 +348,7 @@ async def test_a_rolled_back_sole_voter_starts_again_only_after_a_recovery(tmp_p
         await region.start("n0")
         assert "wasn't rolled back" in failure_of_node(region, "n0", await region.failure_of("n0")).hint
         await region.kill("n1")
-        config, environment = region.config("n0"), real_environment()
+        config, environment = region.config("n0"), current_environment()
 
         def recover(accepts_loss: bool) -> None:
             options = {"config_file": tmp_path / "n0.toml", "environment": environment, "output": Output(json=False)}
@@ -366,7 +374,7 @@ def failure_of_node(region: RegionInProcess, name: str, failure: BaseException) 
     return failure_of(SimpleNamespace(config=region.config(name)), failure)
 
 
-class FullDisk(RealDisk):
+class FullDisk(InlineDisk):
     """A disk that is temporarily full."""
 
     is_full = False

@@ -109,6 +109,7 @@ def assert_each_once(load: Steady, found: list[str]) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.cold_start
 async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
     """Repeated SIGKILL of the leader loses no acknowledged write, applies none twice, and fails no call."""
     kills, outages = rounds(20, 2), []

@@ -222,6 +222,7 @@ def encrypt_for_mongodb(callers: Callers) -> None:
         driver.encrypt_and_decrypt("aws", maker, data_key)
 
 
+@pytest.mark.cold_start
 def test_one_node_is_one_process(tmp_path: Path) -> None:
     """`--nodes 1` has no children, logs to its directory, stops cleanly on SIGINT, and restarts."""
     for _ in range(2):

@@ -139,6 +139,7 @@ async def tapped(tap: Tap, name: str) -> Tapped:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.cold_start
 async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_path: Path) -> None:
     """The scan finds no real leak, and does find a planted one in every encoding."""
     secrets, places = Secrets(), {}
@@ -204,6 +205,7 @@ def plant(secrets: Secrets, log: Path) -> int:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.cold_start
 async def test_a_kms_node_never_has_a_store_key(tmp_path: Path) -> None:
     """The key isn't in the node's memory, files or traffic, although the same search finds it once it is put in a
     description. The node's disk and seal can decrypt ciphertexts of the region's own keys, but not of the store's key.
@@ -315,6 +317,7 @@ def test_a_node_leaves_no_core_dump(tmp_path: Path) -> None:
     print(f"\nno core dump of a node; limit lifted: {lifted}; another process would have left one: {would_dump}")
 
 
+@pytest.mark.cold_start
 def test_the_process_that_checks_a_private_key_leaves_no_core_dump(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "keycluster.node.operations.private_key_check"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, cwd=tmp_path) as process:

@@ -48,6 +48,7 @@ def test_a_busy_port_is_a_transient_fault(machines: Machines) -> None:
         assert "already in use" in machines.run("node", *machines.config("a1"), status=75)
 
 
+@pytest.mark.cold_start
 def test_process_metrics_cover_all_processes(machines: Machines) -> None:
     """Mounts /proc as the unit does, if permitted. CPU time doesn't fall when a request server dies."""
     address = f"127.0.0.1:{free_port()}"

@@ -1,11 +1,9 @@
-"""Runs both simulators with some fixed seeds and some new ones.
+"""Runs both simulators with fixed seeds, which keep them and their checkers working. `make sim` tries new ones.
 
-The fixed seeds keep the simulators and checkers working, and the new ones search for bugs. A failure's message gives
-the seed and the command that reproduces it.
+A failure's message gives the seed and the command that reproduces it.
 """
 
 import os
-import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
@@ -27,10 +25,9 @@ class Set:
     simulator: Simulator
     time_s: int
     fixed: int
-    fresh: int
 
 
-SETS = [Set(Simulator.CORE, 20, fixed=8, fresh=8), Set(Simulator.REGION, 3, fixed=2, fresh=2)]
+SETS = [Set(Simulator.CORE, 20, fixed=8), Set(Simulator.REGION, 3, fixed=2)]
 
 
 def runs(simulator: Simulator, *, first: int, count: int, time_s: int) -> list[JobResult]:
@@ -66,7 +63,6 @@ def demand_nothing_found(done: list[JobResult]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
 def test_fixed_seeds_find_nothing(these: Set) -> None:
-    """These runs must also have faults. New seeds may have none, because their runs are short and few."""
     done = runs(these.simulator, first=1, count=these.fixed, time_s=these.time_s)
     demand_nothing_found(done)
     assert sum(one.report.faults.total() for one in done) > 0
@@ -74,14 +70,6 @@ def test_fixed_seeds_find_nothing(these: Set) -> None:
 
 @pytest.mark.slow
 def test_a_seed_with_live_damage_finds_nothing() -> None:
-    """New seeds hit such a run only on some nights."""
     [one] = runs(Simulator.REGION, first=EVERY_SEEDS - 1, count=1, time_s=3)
     demand_nothing_found([one])
     assert one.report.faults == {FaultKind.LIVE_DAMAGE.value: 1}
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
-def test_fresh_seeds_find_nothing(these: Set) -> None:
-    first = secrets.randbits(48)
-    demand_nothing_found(runs(these.simulator, first=first, count=these.fresh, time_s=these.time_s))

@@ -4,8 +4,6 @@ Like `fill.py`, it is run by the release's own interpreter and can't import from
 so that the lists of keys in the manifest stay complete.
 """
 
-# ruff: noqa: ASYNC240 (a script with one task)
-
 import asyncio
 import base64
 import json

@@ -19,6 +19,7 @@ class Tier(StrEnum):
     QUICK = "quick"
     SLOW = "slow"
     NIGHTLY = "nightly"
+    SEARCH = "search"
     INTEGRATIONS = "integrations"
 
 
@@ -32,6 +33,8 @@ def tier_of(item: pytest.Item) -> Tier:
     directory, markers = directory_of(item), {marker.name for marker in item.iter_markers()}
     if directory == "integrations":
         return Tier.INTEGRATIONS
+    if "search" in markers:
+        return Tier.SEARCH
     if "nightly" in markers:
         return Tier.NIGHTLY
     if "slow" in markers or (directory in END_TO_END and "smoke" not in markers):
@@ -65,14 +68,14 @@ def _chosen_tiers(config: pytest.Config) -> list[Tier]:
 
 def _is_in_chosen_tiers(item: pytest.Item) -> bool:
     tiers = _chosen_tiers(item.config)
-    return tier_of(item) in tiers or (Tier.NIGHTLY in tiers and _is_repeated_at_night(item))
+    is_repeated_at_night = Tier.NIGHTLY in tiers and item.get_closest_marker("needs_host") is not None
+    return tier_of(item) in tiers or is_repeated_at_night or (Tier.SEARCH in tiers and _is_property_test(item))
 
 
-def _is_repeated_at_night(item: pytest.Item) -> bool:
-    """Whether CI may skip the test, or gives it the same Hypothesis examples every time."""
+def _is_property_test(item: pytest.Item) -> bool:
     function = getattr(item, "obj", None)
     has_nested_property = "given" in getattr(getattr(function, "__code__", None), "co_names", ())
-    return item.get_closest_marker("needs_host") is not None or is_hypothesis_test(function) or has_nested_property
+    return is_hypothesis_test(function) or has_nested_property
 
 
 def _why_inapplicable(item: pytest.Item) -> str | None:

@@ -1,4 +1,4 @@
-"""Multi-Region keys and imported material wait for the archive too. Real nodes, with archives in directories."""
+"""Multi-Region keys and imported material wait for the archive too. Whole nodes, with archives in directories."""
 
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
@@ -13,7 +13,7 @@ from tests.support.node.archive_scene import assert_refused
 from tests.support.node.linked_regions import EAST, RECOVERY_KEY, WEST, link, operator_of, running_region
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @asynccontextmanager
@@ -52,6 +52,7 @@ async def test_a_multi_region_rotation_waits_for_both_archives(tmp_path, failing
         await primary.replicate_key(key_id=key_id, replica_region=WEST)
         await west.until(lambda: (key := west.stored("n0", key_id)) is not None and key.multi_region.is_complete)
         old = await material_in_use(primary, key_id)
+        assert await material_in_use(replica, key_id) == old  # The replica's first use waits for its archive.
         with outage(regions[failing][0]):
             await primary.rotate_key_on_demand(key_id=key_id)
             await west.until(lambda: len(west.stored("n0", key_id).backing_keys) == 2)

@@ -1,12 +1,12 @@
-"""Real nodes that stop or are removed: their records are delivered and signed, or `audit verify` reports the gap."""
+"""Whole nodes that stop or are removed: their records are delivered and signed, or `audit verify` reports the gap."""
 
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
+from keycluster.cluster.environment import DialError
 from keycluster.cluster.schema.audit.spools import load_spool, oldest_incident
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.records import Table
@@ -19,19 +19,15 @@ from keycluster.node.audit_tools.checking.files import TrailFiles, public_keys
 from keycluster.node.audit_tools.checking.report import Report
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.reading.sources import folders_in
-from keycluster.node.membership import departures
-from keycluster.node.system.environment import real_environment
-from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.node.api.region import pass_out
 from tests.support.node.audit_tools.checking.small_trail import records_in
 from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, RegionInProcess, region_in_process
+from tests.support.virtual_time import current_environment
 
 CALLER = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")
 
 
 async def start_three(region: RegionInProcess) -> None:
-    for name in ("n0", "n1", "n2"):
-        region.environments[name] = replace(real_environment(), helpers=SimHelpers())
     await region.found("n0")
     await region.join("n1", az="a")
     await region.join("n2", az="a")
@@ -55,11 +51,10 @@ async def remove(region: RegionInProcess, name: str, *, at: str) -> None:
 
 
 async def until_listening(address: str) -> None:
-    host, port = address.split(":")
     with trio.fail_after(10):
         while True:
-            with suppress(OSError):
-                return await (await trio.open_tcp_stream(host, int(port))).aclose()
+            with suppress(DialError):
+                return await (await current_environment().network.dial_plain(address)).aclose()
             await trio.sleep(0.05)
 
 
@@ -79,6 +74,7 @@ def delivered_by(region: RegionInProcess, name: str) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_planned_removals_lose_no_record(tmp_path: Path) -> None:
     """Neither that of the running leader, nor that of a node that was stopped first."""
     async with region_in_process(tmp_path) as region:
@@ -101,9 +97,9 @@ async def test_planned_removals_lose_no_record(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_lost_node_leaves_a_signed_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.virtual_time
+async def test_lost_node_leaves_a_signed_gap(tmp_path: Path) -> None:
     """The gap is recorded although the node drained its spool at an earlier stop."""
-    monkeypatch.setattr(departures, "SILENT_NS_MAX", departures.SILENT_NS_MAX // 10)
     async with region_in_process(tmp_path) as region:
         await start_three(region)
         await answer(region, "n2", 2)
@@ -121,10 +117,10 @@ async def test_lost_node_leaves_a_signed_gap(tmp_path: Path, monkeypatch: pytest
     assert (report.verdict, report.lost[0].delivered is None) == ("incomplete", False)
 
 
-@pytest.mark.nightly
-async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path) -> None:
     """Its records stay on its disk, and the trail has the gap."""
-    monkeypatch.setattr(departures, "WAIT_S_MAX", 2.0)
     async with region_in_process(tmp_path) as region:
         await start_three(region)
         leader = await region.leader()
@@ -139,12 +135,10 @@ async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path, m
     assert [lost.node for lost in report.lost] == [name]
 
 
-@pytest.mark.nightly
-async def test_drained_node_serves_again_while_its_removal_waits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_drained_node_serves_again_while_its_removal_waits(tmp_path: Path) -> None:
     """Without it the other two would have no majority. It drains a second time once it can leave."""
-    monkeypatch.setattr(departures, "BLOCKED_S", 3.0)  # By then the leader has no clock of the dead node.
     async with region_in_process(tmp_path) as region:
         await start_three(region)
         leader = await region.leader()

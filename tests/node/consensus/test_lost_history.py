@@ -10,7 +10,7 @@ from keycluster.node.consensus.raft_driver import LogRetention
 from tests.support.node.region_in_process import region_in_process
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def start_voter(region):

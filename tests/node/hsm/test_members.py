@@ -32,7 +32,7 @@ from keycluster.node.hsm_protocol.facts import RecordSigner
 from keycluster.node.hsm_protocol.link_client import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.support.node.hsm.virtual_time import unused_address
+from tests.support.virtual_time import unused_address
 
 NAME = b"0123456789abcdef"
 

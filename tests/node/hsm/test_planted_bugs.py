@@ -33,7 +33,7 @@ def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
     apply_patch(name, PATCHES[name], tmp_path)
 
 
-@pytest.mark.nightly
+@pytest.mark.search
 @needs_git
 @pytest.mark.parametrize("name", PATCHES)
 def test_the_bug_is_found(name):

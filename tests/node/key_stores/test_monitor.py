@@ -18,8 +18,8 @@ from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
 from tests.support.applying_context import NODE
 from tests.support.node.hsm.custody import rotate
-from tests.support.node.hsm.virtual_time import unused_address
 from tests.support.node.key_stores.tenant_region import TenantRegion, are_ready, tenant_region
+from tests.support.virtual_time import unused_address
 
 
 class Monitored:

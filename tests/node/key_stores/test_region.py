@@ -6,11 +6,13 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
+from keycluster.client.endpoints import read_endpoints
 from keycluster.node.identity.pki import to_pem
 from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.support.node.key_stores.registering import register, write_endpoints
-from tests.support.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.node.key_stores.registering import write_endpoints
+from tests.support.node.key_stores.whole_nodes import register
+from tests.support.node.region_in_process import RegionInProcess, new_client, region_in_process
 
 ROUNDS = 20 if FULL else 2
 
@@ -65,15 +67,15 @@ class User:
 
 
 @pytest.mark.slow
-@pytest.mark.real_argon2
+@pytest.mark.virtual_time
 async def test_store_is_connected_though_its_leader_is_lost_and_disconnected_at_all_nodes_at_once(
     tmp_path: Path,
 ) -> None:
     """Another leader completes the connection. No request sent after Disconnect has returned succeeds at any node."""
     async with hsm_cluster(tmp_path / "hsm") as cluster, region_in_process(tmp_path) as region:
         await three_nodes(region)
-        await register(cluster, region, tmp_path)
-        async with KeyClient.from_endpoints(write_endpoints(tmp_path, region)) as client:
+        await register(region, cluster)
+        async with new_client(read_endpoints(write_endpoints(tmp_path, region))) as client:
             store = await new_store(client, cluster)
             await client.connect_custom_key_store(custom_key_store_id=store)
             await region.kill(await region.leader())

@@ -1,6 +1,5 @@
 """Requests between linked regions of complete nodes, and the errors for wrong ones."""
 
-import os
 from contextlib import suppress
 
 import pytest
@@ -22,7 +21,6 @@ from keycluster.node.links import server
 from keycluster.node.links.channel import LinkDown, printable
 from keycluster.node.links.peer_reports import own_report
 from keycluster.node.links.protocol import PAYLOAD_BYTES_MAX, FrameReader, Open, Payload, Session
-from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import (
     EAST,
     WEST,
@@ -34,8 +32,9 @@ from tests.support.node.linked_regions import (
     until_state,
 )
 from tests.support.node.region_in_process import ACCOUNT, UNTIL_S
+from tests.support.virtual_time import current_environment
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 OTHER = "999999999999"
 
 
@@ -113,10 +112,10 @@ class Client:
 
     async def connect(self, east, west, *, certificate=None, **fields):
         address = west.config("n0").native.advertised
-        self.stream = await real_environment().network.dial_native(address, client_ca=None)
+        self.stream = await current_environment().network.dial_native(address, client_ca=None)
         self.reader, link = FrameReader(self.stream), open_link(east, WEST)
         self.report = own_report(link, view(east))
-        hello = replace(LinkHello(1, EAST, WEST, os.urandom(32)), **fields)
+        hello = replace(LinkHello(1, EAST, WEST, current_environment().entropy.random_bytes(32)), **fields)
         challenge = await self.send(hello)
         seen = certificate or certificate_fingerprint(self.stream.peer_certificate)
         self.session = Session(link, Side.CLIENT, hello=hello, challenge=challenge, certificate_sha256=seen)
@@ -176,7 +175,7 @@ async def test_wrong_messages_are_refused_and_reach_no_responder(tmp_path):
         assert (received.count(b"once"), received.count(b"wrong")) == (1, 0)
 
 
-async def test_connections_and_messages_are_limited(tmp_path, monkeypatch):
+async def test_connections_and_messages_are_limited(tmp_path):
     async def respond(link, payload):
         if payload == b"hang":
             await trio.sleep_forever()
@@ -189,7 +188,6 @@ async def test_connections_and_messages_are_limited(tmp_path, monkeypatch):
             await operator.update_region_link(peer_region=WEST, addresses=[east.config("n0").native.advertised])
         await until_described(east, lambda link: f"not in {WEST}" in (link.error or ""))
 
-        monkeypatch.setattr(server, "IDLE_S_MAX", 3_600)
         oldest, *kept = [await Client().open(east, west) for _ in range(server.CONNECTIONS_MAX + 1)]
         await oldest.is_closed()
         for client in kept:
@@ -200,13 +198,11 @@ async def test_connections_and_messages_are_limited(tmp_path, monkeypatch):
         for fields in too_long:
             client = kept.pop()
             await client.is_refused(client.session.sign(replace(client.report, **fields)), "is malformed")
-        monkeypatch.setattr(server, "RESPOND_S_MAX", 0.01)
         client = kept.pop()
         await client.is_refused(client.session.sign(Payload(b"hang")), "timed out")
-        monkeypatch.setattr(server, "IDLE_S_MAX", 0.01)
         await client.connect(east, west)
         await client.stream.send_all(encode_greeting(client.session.sign(Open())))
-        with trio.fail_after(UNTIL_S), suppress(trio.BrokenResourceError):
+        with trio.fail_after(server.IDLE_S_MAX + 1), suppress(trio.BrokenResourceError):
             while await client.reader.read() is not None:
                 pass
         for idle in (client, *kept):

@@ -3,14 +3,11 @@
 from unittest.mock import patch
 
 import pytest
-import trio
 from msgspec.structs import replace
 
 from keycluster import errors
 from keycluster.cluster.schema.multi_region.links import LinkState
 from keycluster.cluster.state_machine.multi_region import links
-from keycluster.node.membership.restoring import restore_region
-from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import (
     EAST,
     NEW_KEY,
@@ -31,7 +28,8 @@ def start_in_the_future(transition, link):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("had_fast_clocks", [False, pytest.param(True, marks=pytest.mark.nightly)])
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("had_fast_clocks", [False, True])
 async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path, had_fast_clocks):
     async with linked_regions(tmp_path) as (east, west), region_in_process(tmp_path, EAST) as copy:
         async with operator_of(east) as operator:
@@ -42,12 +40,7 @@ async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path, had_
                 with patch.object(links, "_start_incarnation", start_in_the_future):
                     await operator.confirm_region_link(peer_region=WEST)
                 await until_state(east, WEST, LinkState.ACTIVE)
-        config = copy.configure("m0")
-        await trio.to_thread.run_sync(
-            lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
-        )
-        await copy.start("m0")
-        await copy.all_serve()
+        await copy.restore("m0", backup, NEW_KEY)
         await until_state(copy, WEST, LinkState.HELD)
         async with client_of(copy, "m0", NEW_KEY) as operator:
             assert any("is held" in line for line in (await operator.node_status()).warnings)
@@ -64,6 +57,6 @@ async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path, had_
             await until_described(west, lambda link: link.addresses == (east.config("n0").native.advertised,))
             await operator.confirm_region_link(peer_region=WEST)
         await until_state(copy, WEST, LinkState.ACTIVE)
-        moved = await until_described(west, lambda link: link.addresses == (config.native.advertised,))
+        moved = await until_described(west, lambda link: link.addresses == (copy.config("m0").native.advertised,))
         assert moved.peer_accounts == (ACCOUNT,)
         await until_described(east, lambda link: "has taken over" in (link.error or ""))

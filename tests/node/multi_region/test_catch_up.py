@@ -9,6 +9,7 @@ from tests.support.node.linked_regions import EAST, WEST, link, operator_of, run
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_a_listed_key_is_only_fetched_if_the_other_region_knows_its_lineage(tmp_path):
     async with running_region(tmp_path / EAST, EAST) as east, running_region(tmp_path / WEST, WEST) as west:
         async with operator_of(east) as client:

@@ -8,7 +8,7 @@ from tests.support.key_material import import_material
 from tests.support.node.linked_regions import WEST, linked_regions, operator_of
 from tests.support.node.region_in_process import UNTIL_S
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))
 NEW = "NEW_KEY_MATERIAL"
 CURRENT, FORMER = ("CURRENT", "IMPORTED"), ("NON_CURRENT", "IMPORTED")

@@ -35,7 +35,7 @@ def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
     apply_patch(name, PATCHES[name], tmp_path)
 
 
-@pytest.mark.nightly
+@pytest.mark.search
 @pytest.mark.timeout(400)
 @needs_git
 @pytest.mark.parametrize("name", PATCHES)

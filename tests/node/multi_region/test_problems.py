@@ -7,15 +7,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from keycluster import KeyClient, errors
+from keycluster import errors
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.multi_region import records
 from keycluster.cluster.schema.multi_region.links import LinkState
 from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import comparison, monitor, receiver, replicator
 from keycluster.node.multi_region.messages import KEYS_MAX, KeyMessage
-from keycluster.node.system.environment import real_environment
 from tests.support.cluster.related_regions import KEY, A, B, C, with_replicas
 from tests.support.node.linked_regions import (
     EAST,
@@ -30,10 +28,17 @@ from tests.support.node.linked_regions import (
     rotated,
     until_state,
 )
-from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, endpoints_of, region_in_process
+from tests.support.node.region_in_process import (
+    ACCOUNT,
+    UNTIL_S,
+    client_of,
+    endpoints_of,
+    new_client,
+    region_in_process,
+)
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 TENANT = "222222222222"
 SHARED = json.dumps(
     {"Statement": [{"Effect": "Allow", "Principal": {"AWS": [ACCOUNT, TENANT]}, "Action": "kms:*", "Resource": "*"}]}
@@ -44,20 +49,10 @@ SHARED = json.dumps(
 def small_pages(monkeypatch):
     monkeypatch.setattr(comparison, "COMPARED_MAX", 2)
     monkeypatch.setattr(monitor, "PAGE_KEYS", 2)
-    monkeypatch.setattr(monitor, "DELAY_S", 0.05)
 
 
 async def until_problems(region, expected):
     await until(lambda: region.node("n0").duties.key_problems.counts() == expected, seconds_max=UNTIL_S, every=0.02)
-
-
-async def restore(copy, backup):
-    config = copy.configure("m0")
-    await trio.to_thread.run_sync(
-        lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
-    )
-    await copy.start("m0")
-    await copy.all_serve()
 
 
 async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are_replicated_again(tmp_path):
@@ -71,7 +66,7 @@ async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are
             backup = await backup_of(west, tmp_path / "backup")
             lost = sorted([await replicated(east, west) for _ in range(5)])
         await regions[1].stop("n0")
-        await restore(copy, backup)
+        await copy.restore("m0", backup, NEW_KEY)
         async with client_of(copy, "m0", NEW_KEY) as west:
             await west.confirm_restore(revocations_repeated=True)
             await west.confirm_region_link(peer_region=EAST)
@@ -103,11 +98,11 @@ async def restored_home(tmp_path):
             lost = await replicated(east, west)
         await east.put_key_policy(key_id=kept, policy=SHARED)
         await regions[1].stop("n0")
-        await restore(copy, backup)
+        await copy.restore("m0", backup, NEW_KEY)
         async with client_of(copy, "m0", NEW_KEY) as west:
             await west.confirm_restore(revocations_repeated=True)
             home, other = await endpoints_of(copy, "m0", NEW_KEY), await endpoints_of(regions[0], "n0")
-            async with KeyClient(home, failover_regions=[other]) as client:
+            async with new_client(home, failover_regions=[other]) as client:
                 yield SimpleNamespace(
                     east=east, west=west, client=client, kept=kept, lost=lost, home=copy, other=regions[0]
                 )
@@ -142,7 +137,7 @@ async def test_a_denial_by_another_account_does_not_fail_over_after_a_restore(tm
             secret = AccessKeySecret(key.access_key_id, key.secret_access_key)
             endpoints.append(await endpoints_of(region, node, secret))
         await site.west.update_region_link(peer_region=EAST, add_accounts=(TENANT,))
-        async with KeyClient(endpoints[0], failover_regions=endpoints[1:]) as client:
+        async with new_client(endpoints[0], failover_regions=endpoints[1:]) as client:
             with pytest.raises(errors.AccessDeniedException):
                 await client.decrypt(ciphertext_blob=blob, dry_run=True)
             await site.home.stop("m0")
@@ -203,8 +198,7 @@ async def test_a_dropped_replica_says_that_it_is_behind_until_it_is_readmitted(t
 
 
 async def test_the_periodic_comparison_repairs_a_write_that_was_never_sent(tmp_path, monkeypatch):
-    monkeypatch.setattr(replicator, "COMPARE_EVERY_S", 0.1)
-    monkeypatch.setattr(replicator, "COMPARE_RETRY_S", 0.1)
+    monkeypatch.setattr(replicator, "COMPARE_EVERY_S", 10)  # Even in virtual time, 15 minutes of heartbeats are slow.
     async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
         key_id = await replicated(east, west)
         monkeypatch.setattr(regions[0].node("n0").duties.links.replicator, "_next_keys", lambda *_, **__: [])
@@ -213,7 +207,7 @@ async def test_the_periodic_comparison_repairs_a_write_that_was_never_sent(tmp_p
 
 
 @pytest.mark.parametrize(("material_ids", "cost"), [(0, 1), (1_000, 5)])
-async def test_each_linked_region_has_its_own_rate_limit(autojump_clock, material_ids, cost):
+async def test_each_linked_region_has_its_own_rate_limit(material_ids, cost):
     regions, proposed = with_replicas(B), []
 
     async def propose(command):

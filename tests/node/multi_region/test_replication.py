@@ -3,7 +3,6 @@
 import json
 
 import pytest
-import trio
 
 from keycluster import errors
 from keycluster.cluster.raft.messages import EntryKind
@@ -13,9 +12,7 @@ from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.wire.operations import Tag
 from keycluster.node.consensus import void_backoff
-from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import messages
-from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import (
     EAST,
     NEW_KEY,
@@ -31,7 +28,7 @@ from tests.support.node.linked_regions import (
 from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, region_in_process
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def test_related_keys_read_each_other_through_rotations_and_a_change_of_primary(tmp_path):
@@ -78,10 +75,8 @@ async def test_a_refused_replica_is_removed_and_can_be_requested_again(tmp_path)
     policy = json.dumps({"Statement": [statement | {"Principal": {"AWS": f"arn:aws:iam::{ACCOUNT}:user/nobody"}}]})
     async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
         key_id = (await east.create_key(multi_region=True)).key_metadata.key_id
-        try:
+        with pytest.raises(errors.MalformedPolicyDocumentException, match=f"Region {WEST} refused"):
             await east.replicate_key(key_id=key_id, replica_region=WEST, policy=policy)
-        except errors.MalformedPolicyDocumentException as error:  # It comes too late on a very busy machine.
-            assert f"Region {WEST} refused" in str(error)  # noqa: PT017
         await described(east, key_id, lambda key: not key.multi_region_configuration.replica_keys)
         await east.replicate_key(key_id=key_id, replica_region=WEST)
         await described(west, key_id, lambda key: key.key_state == "Enabled")
@@ -126,12 +121,7 @@ async def test_a_restored_region_fetches_all_that_it_lost_before_its_link_is_act
             await east.update_primary_region(key_id=key_id, primary_region=WEST)
             await described(west, key_id, lambda key: key.multi_region_configuration.multi_region_key_type == "PRIMARY")
         await regions[0].stop("n0")
-        config = copy.configure("m0")
-        await trio.to_thread.run_sync(
-            lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
-        )
-        await copy.start("m0")
-        await copy.all_serve()
+        await copy.restore("m0", backup, NEW_KEY)
         async with client_of(copy, "m0", NEW_KEY) as east:
             await east.confirm_restore(revocations_repeated=True)
             with pytest.raises(errors.KMSInvalidStateException, match="may be out of date"):

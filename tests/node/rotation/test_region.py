@@ -1,6 +1,5 @@
-"""Domain keys and authorities are rotated in a region of whole nodes, with real disks and TLS."""
+"""Domain keys and authorities are rotated in a region of whole nodes."""
 
-import ssl
 from pathlib import Path
 
 import pytest
@@ -15,24 +14,19 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import BeginRemoveMember
 from keycluster.cluster.schema.region.rotation import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
-from keycluster.node.audit import write_auditor
 from keycluster.node.concurrency.actors import describe
 from keycluster.node.consensus.raft_driver import RaftDriver
 from keycluster.node.identity import certificates
 from keycluster.node.rotation import steps
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
-from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import region_in_process
-
-ENVIRONMENT = real_environment()
+from tests.support.virtual_time import current_environment
 
 
 @pytest.fixture(autouse=True)
 def retired_at_once(monkeypatch):
     monkeypatch.setattr(steps, "RETIRING_NS", 0)
-    monkeypatch.setattr(write_auditor, "LOOK_EVERY_S", 0.2)
-    monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 0)
 
 
 async def three_nodes(region):
@@ -43,7 +37,7 @@ async def three_nodes(region):
 
 
 def on_disk(region, name):
-    config, disk = region.config(name), ENVIRONMENT.disk
+    config, disk = region.config(name), current_environment().disk
     return open_secrets(open_seal(config, disk=disk), region=config.region, node=name, data=config.data, disk=disk)
 
 
@@ -57,6 +51,7 @@ def material(keyring, key):
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(certificates, "STILL_HEARD_NS", 0)
     async with region_in_process(tmp_path) as region:
@@ -82,11 +77,14 @@ async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(t
         assert material(now.keyring(), region.stored("n2", key.key_id)) == material(founded.keyring(), key)
         assert now.client_ca != founded.client_ca
         for trusted in (founded.client_ca, now.client_ca):
-            stream = await ENVIRONMENT.network.dial_native(region.config("n2").native.advertised, client_ca=trusted)
+            stream = await current_environment().network.dial_native(
+                region.config("n2").native.advertised, client_ca=trusted
+            )
             await stream.aclose()
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_path: Path) -> None:
     async with region_in_process(tmp_path) as region:
         await three_nodes(region)
@@ -107,16 +105,15 @@ async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_pat
         await region.until(lambda: not any(earlier.current.token in path.read_bytes() for path in databases))
 
         async def pose(task_status):
-            await ENVIRONMENT.network.serve_native(
+            await current_environment().network.serve_native(
                 "127.0.0.1:0", lambda stream: stream.aclose(), identity=stolen.native_identity, task_status=task_status
             )
 
         async with trio.open_nursery() as nursery:
-            with pytest.raises(DialError) as refusal:
-                await ENVIRONMENT.network.dial_native(
+            with pytest.raises(DialError, match="certificate"):
+                await current_environment().network.dial_native(
                     await nursery.start(pose), client_ca=on_disk(region, "n0").client_ca
                 )
-            assert isinstance(refusal.value.__cause__, ssl.SSLCertVerificationError)
             nursery.cancel_scope.cancel()
 
         await region.start("n2")
@@ -128,6 +125,7 @@ async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, monkeypatch) -> None:
     """This happens if a leader keeps old entries for a follower, and then crashes."""
     async with region_in_process(tmp_path) as region:
@@ -145,6 +143,7 @@ async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, m
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
 async def test_change_that_a_new_domain_key_overtakes_is_made_anew(tmp_path: Path, monkeypatch) -> None:
     async with region_in_process(tmp_path) as region:
         await region.found("n0")

@@ -15,7 +15,6 @@ from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 from keycluster.simulations.trace import EventKind, Trace
 
 FIXED_SEEDS = range(24)
-FRESH_SEEDS = 8
 TIME_NS = 10 * SECOND
 
 
@@ -50,14 +49,6 @@ def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
         "a voter sticks to the leader it heard",
         "entries of an earlier leader are replaced",
     } <= set(seen)
-
-
-@pytest.mark.nightly
-def test_fresh_seeds_find_nothing() -> None:
-    """The seeds differ each time. A failure's message gives the seed that reproduces it."""
-    first = int.from_bytes(os.urandom(4), "big")
-    for seed in range(first, first + FRESH_SEEDS):
-        assert run(spec(seed)).failures == [], f"keycluster simulate --core --seed {seed} --time {TIME_NS // SECOND}"
 
 
 @pytest.mark.nightly

@@ -19,8 +19,8 @@ from keycluster.cluster.wire.admin import RegionLink
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.recovery_key import derive_recovery_key
-from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, RegionInProcess, client_of, region_in_process
+from tests.support.virtual_time import current_environment
 
 EAST, WEST = "us-east-1", "eu-west-1"
 RECOVERY_KEY = derive_recovery_key(bytes(32))
@@ -30,7 +30,7 @@ NEW_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE34", "anothersecretanothersecret")
 @asynccontextmanager
 async def running_region(folder: Path, name: str, *, nodes: int = 1, archive=None) -> AsyncIterator[RegionInProcess]:
     """Yields a region of the newest version, in the new directory `folder`. Its nodes are n0, n1, …"""
-    await trio.Path(folder).mkdir()
+    folder.mkdir()
     async with region_in_process(folder, name) as region:
         region.archive = archive
         await region.found("n0")
@@ -115,13 +115,13 @@ async def rotated(client, key_id):
 
 
 async def backup_of(client, path):
-    key, environment = RECOVERY_KEY.for_nodes, real_environment()
+    key, environment = RECOVERY_KEY.for_nodes, current_environment()
     await client.set_recovery_key(public_key=key.public_key, authentication_key=key.authentication_key)
     begun = await client.create_backup()
     content = begun.head
     for number in range(begun.parts):
         content += (await client.read_backup(backup_id=begun.backup_id, number=number)).part
-    await trio.Path(path).write_bytes(content + sha256(content).digest())
+    path.write_bytes(content + sha256(content).digest())
     return BackupFile.read(path, environment.disk).open(
         RECOVERY_KEY, disk=environment.disk, entropy=environment.entropy
     )

@@ -1,4 +1,4 @@
-"""A region of complete nodes in one process, with real sockets, TLS, disks and threads. Its API servers aren't used.
+"""A region of complete nodes in one process.
 
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
@@ -6,19 +6,24 @@
         await region.all_serve()
         key = await region.create_key("n1")
 
-Waits for the region's state are driven by the nodes' own steps (`until`) and have deadlines.
+Mark the test `virtual_time`, unless it needs real sockets, TLS or threads. Waits for the region's state are driven by
+the nodes' own steps (`until`) and have deadlines.
 """
 
-import os
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import trio
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509 import load_pem_x509_certificate
 
 from keycluster import Credentials, Endpoints, KeyClient, NodeAddress
 from keycluster.client.endpoints import split_address
+from keycluster.client.environment import ClientEnvironment
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.commands import CommandBody, Outcome, encode_command
 from keycluster.cluster.schema.keys.records import KeyRecord, key_row, load_key
@@ -30,6 +35,7 @@ from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.cluster.wire.struct_types import learn_struct_types
+from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig, TimingConfig, load_config, write_config
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
@@ -38,6 +44,7 @@ from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.release import THIS_RELEASE, Release
+from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.handlers.keys.lifecycle import create_key
@@ -47,16 +54,16 @@ from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
 from keycluster.node.storage.data_directory import lock_data, open_stores
-from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
-from tests.support.ports import free_address, free_port
+from keycluster.simulations.region.clients import client_environment
+from tests.support.virtual_time import current_environment, is_virtual_time, run_blocking, unused_address
 from tests.support.waiting import until
 
 ACCOUNT = AccountId("123456789012")
 ACCESS_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE12", "secretsecretsecretsecret")
-UNTIL_S = 30.0  # Generous, because a busy machine can be slow.
-# Slow enough that a busy machine causes no elections.
-TIMING = TimingConfig(election_ns=600 * MILLISECOND, heartbeat_ns=100 * MILLISECOND)
+UNTIL_S = 60.0  # Generous, because a busy machine can be slow.
+# Slow enough that a busy machine causes no elections. Virtual time has the product's timing.
+REAL_TIMING = TimingConfig(election_ns=600 * MILLISECOND, heartbeat_ns=100 * MILLISECOND)
 
 
 class WatchedMember(Member):
@@ -93,7 +100,7 @@ class Running:
         its process, but here they would go on while the test copies or moves the directory.
         """
         await self.ended.wait()
-        disks = (self.environment.objects_disk, self.environment.archive_disk)
+        disks = [disk for disk in (self.environment.objects_disk, self.environment.archive_disk) if disk]
         await until(lambda: not any(disk.statistics().borrowed_tokens for disk in disks), seconds_max=UNTIL_S)
 
 
@@ -128,13 +135,21 @@ class RegionInProcess:
         """
         config = self._config(name, az, MemberRole.VOTER)
         version = version or config.hold_version or self.versions.get(name, THIS_RELEASE.versions).newest
-        await trio.to_thread.run_sync(
-            lambda: found_region(
-                config, account=ACCOUNT, access_key=ACCESS_KEY, environment=real_environment(), version=version
-            )
+        operator = {"account": ACCOUNT, "access_key": ACCESS_KEY}
+        await run_blocking(
+            partial(found_region, config, **operator, environment=current_environment(), version=version)
         )
         await self.start(name)
         await self.until(self.node(name).member.consensus.may_serve)
+
+    async def restore(self, name: str, backup: OpenedBackup, access_key: AccessKeySecret) -> RestoredRegion:
+        """Restores the region on a new node, with a new operator's access key, and starts it."""
+        operator = {"account": ACCOUNT, "access_key": access_key}
+        restore = partial(restore_region, self.configure(name), backup, **operator, environment=current_environment())
+        restored = await run_blocking(restore)
+        await self.start(name)
+        await self.all_serve()
+        return restored
 
     def configure(self, name: str, *, az: str = "a") -> NodeConfig:
         """Returns the configuration for a voter that the test creates itself."""
@@ -148,7 +163,7 @@ class RegionInProcess:
         issue = new_join_token(role=role, az=az, keyring=context.keyring, entropy=context.entropy)
         record = decode_record(await self._carry_out(asked, issue), JoinTokenRecord)
         text = join_token_text(record, view=context.view, keyring=context.keyring)
-        await join_region(config, parse_join_token(text), environment=real_environment())
+        await join_region(config, parse_join_token(text), environment=current_environment())
         await self.start(name)
 
     async def start(self, name: str) -> None:
@@ -159,14 +174,9 @@ class RegionInProcess:
                 file.write_text(write_config(self._configs[name]))
             self._configs[name] = load_config(file)
         config = self._configs[name]
-        environment = self.environments.get(name) or real_environment()
-        node, close = await trio.to_thread.run_sync(
-            self._open,
-            config,
-            environment,
-            replace(THIS_RELEASE, versions=self.versions.get(name, THIS_RELEASE.versions)),
-            file,
-        )
+        environment = self.environments.get(name) or current_environment()
+        release = replace(THIS_RELEASE, versions=self.versions.get(name, THIS_RELEASE.versions))
+        node, close = await run_blocking(partial(self._open, config, environment, release, file))
         node.member.on_step = self._step
         running = Running(node, environment, close, trio.Event(), trio.CancelScope(), trio.Event())
         self.running[name] = running
@@ -179,7 +189,7 @@ class RegionInProcess:
 
     def move(self, name: str, *, host: str = "127.0.0.1") -> NodeConfig:
         """Changes a stopped node's addresses, as an operator would in its configuration."""
-        peer, native, aws = (f"{host}:{free_port()}" for _ in range(3))
+        peer, native, aws = (unused_address().replace("127.0.0.1", host) for _ in range(3))
         old = self._configs[name]
         self._configs[name] = replace(
             old,
@@ -292,7 +302,7 @@ class RegionInProcess:
         command = encode_command(
             body,
             credential.caller("test"),
-            request_id=request_id or os.urandom(16),
+            request_id=request_id or node.request_server.context.entropy.random_bytes(16),
             asked=node.member.consensus.running_time,
         )
         with trio.fail_after(UNTIL_S):
@@ -306,9 +316,8 @@ class RegionInProcess:
     def _config(self, name: str, az: str, role: MemberRole) -> NodeConfig:
         folder = self._folder / name
         folder.mkdir()
-        peer, native, aws = (
-            ListenerConfig(address, address, True, 100) for address in (free_address(), free_address(), free_address())
-        )
+        addresses = (unused_address() for _ in range(3))
+        peer, native, aws = (ListenerConfig(address, address, True, 100) for address in addresses)
         config = NodeConfig(
             region=self.name,
             node=NodeId(name),
@@ -319,7 +328,7 @@ class RegionInProcess:
             peer=peer,
             native=native,
             aws=replace(aws, tls=False),
-            timing=TIMING,
+            timing=TimingConfig() if is_virtual_time() else REAL_TIMING,
             audit=AuditConfig(digest_seconds=1),
             archive=self.archive,
         )
@@ -388,7 +397,7 @@ async def region_in_process(
     folder: Path, name: str = "us-east-1", *, seconds_max: float = 100
 ) -> AsyncIterator[RegionInProcess]:
     """Yields an empty region, and stops all of its nodes on exit."""
-    with trio.fail_after(seconds_max):
+    with trio.fail_after(math.inf if is_virtual_time() else seconds_max):  # Virtual time has its own deadline.
         async with trio.open_nursery() as nursery:
             region = RegionInProcess(folder, nursery, name)
             yield region
@@ -403,10 +412,26 @@ async def endpoints_of(region: RegionInProcess, name: str, access_key: AccessKey
     ca_file = config.data.parent / "ca.pem"
     authority = load_authority(region.node(name).member.stores.state.view, AuthorityName.CLIENT)
     assert authority is not None
-    await trio.Path(ca_file).write_text(to_pem(authority.certificate))
+    ca_file.write_text(to_pem(authority.certificate))
     address = NodeAddress(NodeId(name), config.az, *split_address(config.native.advertised))
     credentials = Credentials(access_key.access_key_id, access_key.secret)
     return Endpoints(config.region, (address,), credentials, str(ca_file))
+
+
+def new_client(endpoints: Endpoints, **options) -> KeyClient:
+    """Returns a client on the test's network."""
+    if is_virtual_time():
+        here = current_environment()
+
+        def on_network(ca_file: str) -> ClientEnvironment:
+            client_ca = load_pem_x509_certificate(Path(ca_file).read_bytes()).public_bytes(Encoding.DER)
+            return client_environment(here.network, client_ca=client_ca, seed=here.entropy.random_bytes(8).hex())
+
+        def connect_by(ca_file: str):
+            return on_network(ca_file).connect_by(ca_file)
+
+        options["environment"] = replace(on_network(endpoints.ca_file), connect_by=connect_by)
+    return KeyClient(endpoints, **options)
 
 
 @asynccontextmanager
@@ -414,7 +439,7 @@ async def client_of(
     region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY
 ) -> AsyncIterator[KeyClient]:
     """Yields a client that is connected to one node."""
-    async with KeyClient(await endpoints_of(region, name, access_key)) as client:
+    async with new_client(await endpoints_of(region, name, access_key)) as client:
         yield client
 
 

@@ -15,8 +15,8 @@ from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.identity.pki import hosts_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster
-from tests.support.node.hsm.virtual_time import unused_address
 from tests.support.ports import free_address
+from tests.support.virtual_time import unused_address
 
 pytestmark = pytest.mark.usefixtures("quick_polls")
 NAME = b"0123456789abcdef"

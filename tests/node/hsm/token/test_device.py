@@ -137,7 +137,7 @@ async def test_a_fault_fails_calls_and_replaces_the_worker(config, faults, fault
         await until(lambda: device.trouble or device.pid != worker)
         faults.repair("C_Encrypt")
         await until_usable(device)
-        assert not os.path.exists(f"/proc/{worker}")  # noqa: ASYNC240
+        assert not os.path.exists(f"/proc/{worker}")
 
 
 async def test_a_device_that_logs_in_but_hangs_stays_unavailable(config, faults):

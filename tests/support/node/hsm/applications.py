@@ -30,7 +30,7 @@ from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS, RecordCertificate
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.node.hsm.virtual_client import run_in_lockstep, simulated_clients
-from tests.support.node.hsm.virtual_time import is_virtual_time
+from tests.support.virtual_time import is_virtual_time
 
 PASSWORD = "a crypto password"
 

@@ -9,7 +9,7 @@
 A client needs `cluster.members` (`HsmMember`s), `cluster.tenant_ca`, `cluster.client` (a region's identity, issued by
 the tenant's CA), `cluster.password` (for `kmsuser`) and `cluster.cluster_id`. Members are addressed by index (`place`).
 
-In a test that is marked `virtual_time`, the clock, network and disk are simulated (`virtual_time.py`).
+In a test that is marked `virtual_time`, the clock and network are simulated (`tests/support/virtual_time.py`).
 """
 
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -38,7 +38,7 @@ from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.node.hsm.token.tokens import settings
-from tests.support.node.hsm.virtual_time import current_environment, unused_address
+from tests.support.virtual_time import current_environment, unused_address
 from tests.support.waiting import until
 
 PASSWORD = "kmsuser's password"

@@ -38,8 +38,8 @@ async def ask(region: RegionInProcess, name: str, operation: str, request: Any) 
     return released.response if released.error is None else released.error.code
 
 
-async def create_store(region: RegionInProcess, cluster: HsmCluster) -> str:
-    """The tenant registers the cluster, certifies the region's key, and connects a store."""
+async def register(region: RegionInProcess, cluster: HsmCluster) -> None:
+    """The tenant registers the cluster, and certifies the region's key."""
     registered = hsm_clusters.RegisterHsmClusterRequest(
         cluster_id=cluster.cluster_id,
         trust_anchor=cluster.tenant_ca,
@@ -52,6 +52,11 @@ async def create_store(region: RegionInProcess, cluster: HsmCluster) -> str:
     entropy, now = cluster.environment.entropy, cluster.environment.clock.wall()
     certificate = certify(cluster.tenant, "kms", told.public_key, entropy=entropy, now=now)
     await ask(region, "n1", "RegisterHsmCluster", replace(registered, client_certificate=certificate))
+
+
+async def create_store(region: RegionInProcess, cluster: HsmCluster) -> str:
+    """Registers the cluster, and connects a store."""
+    await register(region, cluster)
     request = wire.CreateCustomKeyStoreRequest(
         custom_key_store_name="store",
         cloud_hsm_cluster_id=cluster.cluster_id,

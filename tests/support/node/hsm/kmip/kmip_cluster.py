@@ -40,7 +40,7 @@ from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.settings.listeners import ListenerConfig
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.support.node.hsm.virtual_time import unused_address
+from tests.support.virtual_time import unused_address
 
 ACTIVE_KEYS_OF = ("vcenter",)
 

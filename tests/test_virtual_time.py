@@ -1,4 +1,6 @@
-"""HSM tests in virtual time are reproducible and have a deadline."""
+"""Tests in virtual time are reproducible and have a deadline."""
+
+from itertools import count
 
 import pytest
 import trio
@@ -7,13 +9,15 @@ from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from tests.support.node.hsm.applications import application_cluster
 from tests.support.node.hsm.custody import rotate
-from tests.support.node.hsm.virtual_time import run_in_virtual_time
+from tests.support.virtual_time import run_in_virtual_time
 
 
 @pytest.mark.slow
 def test_a_seed_determines_keys_and_timing(tmp_path):
+    runs = count()
+
     async def scenario():
-        async with application_cluster(tmp_path) as cluster:
+        async with application_cluster(tmp_path / str(next(runs))) as cluster:
             web = await cluster.user("web")
             await rotate(cluster.hsm)
             return await web.generate_key(KeyType.P256, Usage.SIGN, Attributes()), trio.current_time()
