@@ -1,14 +1,15 @@
 """When `doctor` says "fit", the site survives a power cut and the loss of all nodes.
 
-Each night runs three of the slips, in turn. `KEYCLUSTER_TESTS=full` runs all.
+The nightly runs three of the slips, chosen by the commit. `KEYCLUSTER_TESTS=full` runs all.
 """
 
 import json
 import re
-import time
+from random import Random
 
 import pytest
 
+from keycluster.node.system.commit import running_commit
 from tests.support.full import FULL
 from tests.support.site.page import PAGES
 from tests.support.site.slips import SLIPS
@@ -16,10 +17,10 @@ from tests.support.site.slips import SLIPS
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 
 NAMES = list(SLIPS)
-TONIGHT = [NAMES[(3 * int(time.time() / 86_400) + number) % len(NAMES)] for number in range(3)]
+CHOSEN = Random(running_commit() or "").sample(NAMES, 3)
 
 
-@pytest.mark.parametrize("name", NAMES if FULL else TONIGHT)
+@pytest.mark.parametrize("name", NAMES if FULL else CHOSEN)
 def test_doctor_names_the_slip_or_the_site_survives(site, name):
     slip = SLIPS[name]
     if slip.prepare is not None:

@@ -18,7 +18,6 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
@@ -166,7 +165,7 @@ def _become(call: dict, streams: list[int], client: socket.socket) -> None:
             own.is_used = True
             own.fork()
             own.install()
-        status = _run(call["words"])
+        status = _finalise(_run(call["words"]))
     finally:
         os._exit(status)  # Freeing every module would take longer than most commands.
 
@@ -194,13 +193,20 @@ def _run(words: list[str]) -> int:
         sys.excepthook(*sys.exc_info())
     else:
         return 0
-    finally:
-        threading._shutdown()
-        atexit._run_exitfuncs()
-        with suppress(OSError, ValueError):
-            sys.stderr.flush()
-            sys.stdout.flush()
     return 1
+
+
+def _finalise(status: int) -> int:
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    try:
+        for stream in (sys.stdout, sys.stderr):
+            if stream is not None and not stream.closed:
+                stream.flush()
+    except OSError as error:
+        print(f"Exception ignored on flushing: {error!r}", file=sys.stderr)
+        return 120
+    return status
 
 
 def _import_everything() -> None:

@@ -132,7 +132,7 @@ class Client:
         return decode_server_greeting(await self.reader.read())
 
     async def is_closed(self):
-        with trio.fail_after(UNTIL_S), suppress(trio.BrokenResourceError):
+        with trio.fail_after(server.IDLE_S_MAX / 2), suppress(trio.BrokenResourceError):  # Not for being idle.
             assert await self.reader.read() is None
         await self.stream.aclose()
 
