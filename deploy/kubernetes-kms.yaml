@@ -18,7 +18,8 @@ spec:
     - name: plugin
       image: registry.example.net/keycluster:0.7.0
       args:
-        - kubernetes-kms
+        - kubernetes
+        - run-plugin
         - --endpoints=/etc/keycluster-kms/plugin.json
         - --key=alias/kubernetes
         - --socket=/var/lib/keycluster-kms/kms.sock

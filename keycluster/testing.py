@@ -22,7 +22,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from keycluster.client.endpoints import Credentials, Endpoints, read_endpoints, read_json
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, read_endpoints, read_json
 
 __all__ = [
     "LocalAccount",

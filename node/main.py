@@ -64,7 +64,7 @@ SERVERS: Final = {
     ("hsm", "run"): run_hsm_node,
     ("hsm", "node"): run_hsm_node,
 }
-"""The entry point for each released spelling of the two commands."""
+"""The entry point for each command. Installed units may still say `node --config` or `hsm node`."""
 
 
 def add_server_options(parser: argparse.ArgumentParser) -> None:
@@ -90,7 +90,7 @@ def parse_server_command(words: Sequence[str]) -> argparse.Namespace | None:
     server = SERVERS.get(tuple(word for word in head if word != "--json"))
     if server is None:
         return None
-    parser = _SilentParser(add_help=False)
+    parser = _SilentParser(add_help=False, allow_abbrev=False)
     add_server_options(parser)
     parser.set_defaults(server=server, json="--json" in head)
     try:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.main import build_parser
-from keycluster.cli.old_spellings import RENAMED_COMMANDS
+from keycluster.cli.parser import INSTALLED_SPELLINGS, subcommands
 from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks, has_place
 
@@ -200,6 +200,9 @@ def test_no_page_installs_from_pypi() -> None:
 
 
 def test_pages_use_current_spellings() -> None:
-    old = re.compile(rf"(?:^|[`(]|\| |keycluster )keycluster (?:{'|'.join(RENAMED_COMMANDS)})(?![\w-])", re.MULTILINE)
-    pages = {ROOT / "README.md", *(ROOT / "docs").rglob("*.md")} - {ROOT / "docs/reference/cli.md"}
-    assert not [(page.name, command) for page in pages for command in old.findall(page.read_text())]
+    known = "|".join([*subcommands(build_parser(["--help"])), "help", "version"])
+    other = rf"(?:{'|'.join(INSTALLED_SPELLINGS)}|backup --|(?!(?:{known})(?![\w-]))[a-z][a-z-]*)"
+    command = re.compile(rf"(?:^|[`(]|\| |keycluster )keycluster (?!keycluster){other}", re.MULTILINE)
+    pages = {ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")}
+    pages.remove(ROOT / "docs/internals/formats.md")  # Some stored labels begin with `keycluster`.
+    assert not [(page.name, found) for page in pages for found in command.findall(page.read_text())]

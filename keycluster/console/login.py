@@ -16,7 +16,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from keycluster.client import errors, system
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.console.failures import Failure, failure_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, Fields, parse_fields, read_form

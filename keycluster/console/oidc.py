@@ -21,7 +21,7 @@ import httpx
 import msgspec
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.dialling.proxy import Proxy
 from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.dialling.trio_resolver import use_resolver

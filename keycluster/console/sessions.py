@@ -14,7 +14,8 @@ import trio
 
 import keycluster.client.iam  # noqa: F401  # Not on first use: by then pip may have upgraded the files.
 from keycluster.client import errors, system
-from keycluster.client.endpoints import Credentials, Endpoints
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.console.drafts import Drafts

@@ -20,7 +20,8 @@ from pathlib import Path
 import msgspec
 import trio
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import ByteStream, TlsIdentity
 from keycluster.cluster.types import NodeId

@@ -9,7 +9,7 @@ import time
 
 import msgspec
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.wire.frames import (
     GREETING_BYTES_MAX,
     NONCE_BYTES,

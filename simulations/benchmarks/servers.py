@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.node.system.resources import usable_cores
 from keycluster.simulations.benchmarks.http_load import HttpLoad, call, client_tls, send_for
 from keycluster.simulations.benchmarks.light import connect

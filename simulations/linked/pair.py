@@ -6,7 +6,8 @@ from typing import Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress, split_address
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress, split_address
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.wire.errors import KmsError

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.crypto.blob import Blob, BlobKey, parse_blob
 from keycluster.cluster.crypto.encryption_context import canonical_context
 from keycluster.cluster.crypto.hierarchy import Keyring

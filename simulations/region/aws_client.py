@@ -4,7 +4,7 @@ it."""
 import random
 from collections.abc import Callable, Mapping
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.simulations.region.environment.network import HostNetwork
 from keycluster.simulations.workload.aws_api_client import AwsApiClient
 

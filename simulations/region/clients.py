@@ -15,7 +15,8 @@ from typing import Final
 import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress, split_address
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress, split_address
 from keycluster.client.environment import ClientEnvironment, Connect, Stream
 from keycluster.client.errors import KeyclusterError
 from keycluster.client.key_client import KeyClient

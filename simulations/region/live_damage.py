@@ -18,7 +18,7 @@ from typing import Any, Final
 import apsw
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.schema.keys.aliases import alias_row
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.database import Database

@@ -19,7 +19,7 @@ from typing import Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.node.config import NodeConfig
 from keycluster.simulations.checkers.history import Call, History
 from keycluster.simulations.region.clients import ClientWorld, SimClient

@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.errors import KeyclusterError, KmsError
 from keycluster.client.key_client import KeyClient

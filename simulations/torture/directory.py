@@ -48,7 +48,7 @@ def locked(folder: Path) -> Iterator[None]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise RegionUnfit(f"{folder} is in use by another `keycluster dev` or `torture`") from None
+            raise RegionUnfit(f"{folder} is in use by another `keycluster dev` or `keycluster test torture`") from None
         yield
     finally:
         os.close(descriptor)

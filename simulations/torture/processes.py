@@ -69,7 +69,7 @@ class NodeProcess:
             # Don't use trio here: it spawns from a worker thread, and PDEATHSIG fires when the spawning thread exits.
             self.process = subprocess.Popen(  # noqa: S603  # Runs our own command.
                 [sys.executable, "-m", "keycluster.simulations.torture.node_main", self.address, str(os.getpid()),
-                 "node", "--config", str(config)],
+                 "node", "run", "--config", str(config)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -20,7 +20,8 @@ from typing import Any, Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.types import NodeId
 from keycluster.node.config import NodeConfig, load_config, write_config

@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.errors import KeyclusterError, KmsError
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire

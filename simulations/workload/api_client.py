@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeAlias
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.schema.operation import Plane, Service
 from keycluster.cluster.schema.operations import OPERATIONS

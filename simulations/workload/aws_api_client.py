@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.errors import DeadlineExceeded, NodesUnreachable
 from keycluster.cluster.environment import ByteStream, DialError
 from keycluster.cluster.wire.errors import InvalidSignatureException, KmsError, ThrottlingException, error_of

@@ -13,7 +13,7 @@ from typing import Any, Final
 import httptools
 import msgspec
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.errors import KeyclusterError, KmsError
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.schema.iam.identities import HOUR_S

@@ -1,4 +1,4 @@
-"""`keycluster audit query` and `keycluster usage`, from delivered files to their text, CSV and JSON output."""
+"""`keycluster audit query` and `keycluster audit usage`, from delivered files to their text, CSV and JSON output."""
 
 import csv
 import io
@@ -66,11 +66,11 @@ def test_query_prints_records_as_they_are(trail: Path, capsysbinary: pytest.Capt
 @pytest.mark.parametrize(
     ("options", "days"),
     [
-        (["--from", "2025-12-04"], "54"),
-        (["--to", "2025-12-02"], "21"),
-        (["--to", "2025-12-02T10:00"], "21"),
-        (["--to", "2025-12-02T09:59:59"], "1"),
-        (["--from", "2025-12-02T12:00+02:00", "--to", "2025-12-03"], "32"),
+        (["--since", "2025-12-04"], "54"),
+        (["--until", "2025-12-02"], "21"),
+        (["--until", "2025-12-02T10:00"], "21"),
+        (["--until", "2025-12-02T09:59:59"], "1"),
+        (["--since", "2025-12-02T12:00+02:00", "--until", "2025-12-03"], "32"),
         (["--key", "k", "--limit", "1"], "5"),
         (["--error", "NotFoundException"], "1"),
         (["--caller", ACCOUNT, "--operation", "Encrypt"], ""),
@@ -108,7 +108,7 @@ def test_a_damaged_file_is_named(trail: Path, tmp_path: Path, capsys: pytest.Cap
         assert said.count("\n") == 2
         assert f"{path}: its end is missing" in said
     for form in ([], ["--json"], ["--csv"]):
-        assert run("usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--no-summaries", *form) == 1
+        assert run("audit", "usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--no-summaries", *form) == 1
         assert str(path) in capsys.readouterr().err
 
 
@@ -121,7 +121,7 @@ def test_a_place_that_cannot_be_listed(trail: Path, capsys: pytest.CaptureFixtur
     for words in (
         ["audit", "query"],
         ["audit", "verify"],
-        ["usage", "--account", wrong.parent.name, "--month=2025-12"],
+        ["audit", "usage", "--account", wrong.parent.name, "--month=2025-12"],
     ):
         assert run(*words, trail) == 2
         assert capsys.readouterr() == ("", f"keycluster: {wrong}: Not a directory\n")
@@ -130,7 +130,7 @@ def test_a_place_that_cannot_be_listed(trail: Path, capsys: pytest.CaptureFixtur
 def test_usage_for_people(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Shows calls, key-hours and cost, and says which figures are unknown."""
     (tmp_path / "prices").write_text(PRICES)
-    words = ["usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--prices", tmp_path / "prices"]
+    words = ["audit", "usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--prices", tmp_path / "prices"]
     assert run(*words) == 0
     printed = capsys.readouterr().out
     assert "us-east-1  k    Decrypt    4      0\n" in printed
@@ -142,7 +142,18 @@ def test_usage_for_people(trail: Path, tmp_path: Path, capsys: pytest.CaptureFix
 def test_usage_as_csv_has_no_formulas(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """That holds for any file or caller name."""
     (tmp_path / "prices").write_text(PRICES)
-    words = ["usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--csv", "--prices", tmp_path / "prices"]
+    words = [
+        "audit",
+        "usage",
+        trail,
+        "--account",
+        ACCOUNT,
+        "--month",
+        "2025-12",
+        "--csv",
+        "--prices",
+        tmp_path / "prices",
+    ]
     assert run(*words) == 0
     rows = list(csv.DictReader(io.StringIO(capsys.readouterr().out)))
     assert [(row["kind"], row["item"], row["quantity"], row["amount"]) for row in rows] == [
@@ -160,14 +171,14 @@ def test_a_bill_needs_every_nodes_directory(trail: Path, tmp_path: Path, capsys:
         (folder / NODE_LISTS).mkdir(parents=True)
         (folder / NODE_LISTS / f"us-east-1_{node}.json").write_text('{"n1":{"admitted":1},"n2":{"admitted":2}}')
     words = ["--account", ACCOUNT, "--month", "2025-12"]
-    assert run("usage", trail, *words) == 1
+    assert run("audit", "usage", trail, *words) == 1
     printed, said = capsys.readouterr()
     assert "Decrypt    4" in printed
     assert "incomplete: Calls at node n2 are missing" in said
     assert run("audit", "query", trail) == 0
     assert "incomplete: Calls at node n2 are missing" in capsys.readouterr().err
-    assert run("usage", trail, tmp_path / "idle", *words) == 0
-    assert run("usage", tmp_path / "idle", *words) == 2
+    assert run("audit", "usage", trail, tmp_path / "idle", *words) == 0
+    assert run("audit", "usage", tmp_path / "idle", *words) == 2
 
 
 def test_a_search_of_files_without_the_keys_account(trail: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -178,7 +189,18 @@ def test_a_search_of_files_without_the_keys_account(trail: Path, capsys: pytest.
 def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Amounts are strings, because a float isn't exact."""
     (tmp_path / "prices").write_text(PRICES)
-    words = ["usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--json", "--prices", tmp_path / "prices"]
+    words = [
+        "audit",
+        "usage",
+        trail,
+        "--account",
+        ACCOUNT,
+        "--month",
+        "2025-12",
+        "--json",
+        "--prices",
+        tmp_path / "prices",
+    ]
     assert run(*words) == 0
     answer = json.loads(capsys.readouterr().out)
     assert answer["calls"][1] == {
@@ -194,17 +216,21 @@ def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixtur
     [
         ("audit query {folder}/nowhere", 2, "nowhere is not a directory"),
         ("audit query {trail} {trail}/AWSLogs", 2, "{trail}/AWSLogs has no audit trail"),
-        ("usage s3:/trail --account 111122223333 --month 2025-12", 2, "neither a directory nor s3://BUCKET[/PREFIX]"),
-        ("audit query {trail} --from 2025-12-02 --to 2025-12-01", 2, "--since is after --until"),
-        ("audit query {trail} --from yesterday", 2, "a date or a time, such as"),
-        ("audit query {trail} --from 0001-01-01T00:00+12:00", 2, "a date or a time, such as"),
+        (
+            "audit usage s3:/trail --account 111122223333 --month 2025-12",
+            2,
+            "neither a directory nor s3://BUCKET[/PREFIX]",
+        ),
+        ("audit query {trail} --since 2025-12-02 --until 2025-12-01", 2, "--since is after --until"),
+        ("audit query {trail} --since yesterday", 2, "a date or a time, such as"),
+        ("audit query {trail} --since 0001-01-01T00:00+12:00", 2, "a date or a time, such as"),
         ("audit query {trail} --key \udcff", 2, "not valid text"),
         ("audit query {trail} --limit 0", 2, "--limit"),
-        ("usage {trail} --month 2025-12", 2, "--account"),
-        ("usage {trail} --account 1 --month 2025-12", 2, "twelve digits"),
-        ("usage {trail} --account 111122223333 --month 1.12.", 2, "a month, as in 2026-12"),
-        ("usage {trail} --account 111122223333 --month 2025-12 --prices {folder}", 1, "directory"),
-        ("usage {trail} --account 111122223333 --month 2025-12 --json --csv", 2, "not allowed"),
+        ("audit usage {trail} --month 2025-12", 2, "--account"),
+        ("audit usage {trail} --account 1 --month 2025-12", 2, "twelve digits"),
+        ("audit usage {trail} --account 111122223333 --month 1.12.", 2, "a month, as in 2026-12"),
+        ("audit usage {trail} --account 111122223333 --month 2025-12 --prices {folder}", 1, "directory"),
+        ("audit usage {trail} --account 111122223333 --month 2025-12 --json --csv", 2, "not allowed"),
     ],
 )
 def test_mistakes(trail: Path, words: str, status: int, said: str, capsys: pytest.CaptureFixture[str]) -> None:

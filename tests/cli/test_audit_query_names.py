@@ -74,7 +74,7 @@ def query(capsys, *words):
         ("--caller root", "678"),
         ("--caller web-identity/system:serviceaccount:shop:cart", "9"),
         (f"--caller {ALICE_KEY}", "1234"),
-        (f"--caller {ALICE_KEY.lower()} --from 2025-12-04", "4"),
+        (f"--caller {ALICE_KEY.lower()} --since 2025-12-04", "4"),
         (f"--caller {SESSION}", "234"),
         (f"--caller {ALICE_KEY} --no-sessions", "1"),
         ("--operation kms:Encrypt", "2"),

@@ -38,7 +38,7 @@ class Operator:
         return said.err if status else said.out
 
     def restore(self, source: str, *, shares: tuple[int, ...], status: int = 0, endpoints: str = "new.json") -> str:
-        words = ("restore", source, "--config", "new/node.toml", "--endpoints", endpoints)
+        words = ("region", "restore", source, "--config", "new/node.toml", "--endpoints", endpoints)
         return self.run(*words, shares=shares, status=status)
 
 
@@ -52,7 +52,7 @@ def operator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
         write_config(tmp_path / name, name)
     made = Operator(tmp_path, capsys)
     assert "is created" in made.run(
-        "init", "--config", "old/node.toml", "--endpoints", "old.json", "--shares-to", "shares"
+        "region", "init", "--config", "old/node.toml", "--endpoints", "old.json", "--shares-to", "shares"
     )
     write_backup(tmp_path)
     return made
@@ -68,7 +68,7 @@ def write_config(folder: Path, node: str) -> None:
 
 
 def write_backup(folder: Path) -> None:
-    """Writes a backup as `keycluster backup` would from a running node."""
+    """Writes a backup as `keycluster backup create` would from a running node."""
     config, environment = node_config(folder, "old", data=folder / "old-data"), real_environment()
     secrets = secrets_on_disk(config, environment)
     stores = open_stores(config, secrets, environment=environment)
@@ -99,7 +99,7 @@ def write_backup(folder: Path) -> None:
 def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     """Given the shares, it also checks that the backup opens."""
     assert "is whole: a backup of region us-east-1\nas of 2027-01-15" in operator.run("backup", "verify", "backup")
-    assert "authentic" in operator.run("backup", "verify", "backup", "--open", shares=(4, 1, 5))
+    assert "authentic" in operator.run("backup", "verify", "backup", "--decrypt", shares=(4, 1, 5))
     content = (operator.folder / "backup").read_bytes()
     (operator.folder / "damaged").write_bytes(content[:3000] + bytes(8) + content[3008:])
     (operator.folder / "cut").write_bytes(content[:-1])

@@ -106,7 +106,7 @@ def test_bucket_that_cannot_be_used_is_refused_at_once(tmp_path: Path, monkeypat
     ],
 )
 def test_what_a_folder_has_is_not_changed(tmp_path: Path, options: list[str], reason: str) -> None:
-    """Nodes are removed with `keycluster remove`. The other settings are fixed in certificates and state."""
+    """Nodes are removed with `keycluster node remove`. The other settings are fixed in certificates and state."""
     settled(tmp_path, "--nodes", "2")
     before = (tmp_path / FILE_NAME).read_bytes()
     with pytest.raises(CommandFailed, match=reason):

@@ -35,7 +35,7 @@ def test_names_are_forgiving_and_the_usage_follows(words: str, spec: str | None,
         ("key create --usage mac", "needs a --spec: HMAC_224"),
         ("key create --spec sm2", "is not supported"),
         ("key create --spec rsa_1024", "is not known; choose from SYMMETRIC_DEFAULT"),
-        ("sign --key k --algorithm hmac_sha_256", "is not known"),
+        ("data sign --key k --algorithm hmac_sha_256", "is not known"),
         ("key import k file --expires soon", "such as 90d"),
     ],
 )

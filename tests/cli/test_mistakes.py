@@ -19,7 +19,7 @@ from types import SimpleNamespace
 from keycluster.cli import main
 from keycluster.cli.keys import data_commands
 data_commands.with_client = lambda options, act: SimpleNamespace(key_id="k")  # The region has done its part.
-raise SystemExit(main.main(["encrypt-file", "--key", "k", *sys.argv[1:]]))
+raise SystemExit(main.main(["data", "encrypt-file", "--key", "k", *sys.argv[1:]]))
 """
 
 CONFIG = """
@@ -36,7 +36,17 @@ aws = {listen = "127.0.0.1:7730"}
 
 def init(folder: Path, endpoints: str) -> list[str]:
     (folder / "node.toml").write_text(CONFIG)
-    return [sys.executable, "-m", "keycluster", "init", "--config", str(folder / "node.toml"), "--endpoints", endpoints]
+    return [
+        sys.executable,
+        "-m",
+        "keycluster",
+        "region",
+        "init",
+        "--config",
+        str(folder / "node.toml"),
+        "--endpoints",
+        endpoints,
+    ]
 
 
 @pytest.mark.slow
@@ -91,7 +101,7 @@ def test_ctrl_c_is_quiet_from_the_start(changes: int, status: int, tmp_path: Pat
     """Python handles it first, then no handler while modules load, then the command."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    command = [sys.executable, "-m", "keycluster", "encrypt", "--key", "k", "--in", str(pipe)]
+    command = [sys.executable, "-m", "keycluster", "data", "encrypt", "--key", "k", "--in", str(pipe)]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, stdout=subprocess.PIPE)
     is_caught = False
     while changes:
@@ -147,7 +157,7 @@ def catches_ctrl_c(pid: int) -> bool:
 def test_help_on_a_terminal_that_knows_ascii_alone() -> None:
     """Some help texts have non-ASCII characters."""
     done = subprocess.run(
-        [sys.executable, "-m", "keycluster", "help", "simulate"],
+        [sys.executable, "-m", "keycluster", "help", "test", "simulate"],
         env=os.environ | {"PYTHONIOENCODING": "ascii"},
         capture_output=True,
         check=False,
@@ -156,7 +166,7 @@ def test_help_on_a_terminal_that_knows_ascii_alone() -> None:
 
 
 def test_a_join_token_is_read_as_people_save_it(tmp_path: Path) -> None:
-    """Accepts any Unicode encoding, and the output of `token --json`. Other text is rejected with the cause."""
+    """Accepts any Unicode encoding, and the output of `node create-token --json`. Errors name their cause."""
     from keycluster.cli.common.output import CommandFailed
     from keycluster.cli.region.join_tokens import read_token
 

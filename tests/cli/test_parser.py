@@ -70,7 +70,7 @@ def test_where_1_is_a_result_a_failure_is_2(monkeypatch: pytest.MonkeyPatch) -> 
         assert run_raising(error, monkeypatch) == 1
         assert run_raising(error, monkeypatch, failed=2) == 2
     assert run_raising(CommandFailed("x", status=1), monkeypatch, failed=2) == 1
-    for command in ("simulate", "torture --dir x"):
+    for command in ("test simulate", "test torture --dir x"):
         assert build_parser().parse_args(command.split()).failed == 2
 
 

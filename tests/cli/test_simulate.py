@@ -1,4 +1,4 @@
-"""`keycluster simulate`, on the toy simulator of tests/simulations/campaign/."""
+"""`keycluster test simulate`, on the toy simulator of tests/simulations/campaign/."""
 
 import json
 import os
@@ -42,7 +42,7 @@ def lines_of(capsys: pytest.CaptureFixture[str]) -> list[dict[str, object]]:
 
 def test_a_line_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
     """Standard output has only a line per seed, with the documented keys. The status is 0 if nothing was found."""
-    assert main(["simulate", "--region", "--seeds", "5..9", "--time", "2", "--json"]) == 0
+    assert main(["test", "simulate", "--whole-region", "--seeds", "5..9", "--time", "2", "--json"]) == 0
     lines = lines_of(capsys)
     assert {line["seed"] for line in lines} == {5, 6, 7, 8, 9}
     assert all(line.keys() >= KEYS for line in lines)
@@ -53,9 +53,9 @@ def test_a_line_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.nightly
 def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]) -> None:
     """Only the duration differs, whichever other seeds ran."""
-    main(["simulate", "--seeds", "3..6", "--json"])
+    main(["test", "simulate", "--seeds", "3..6", "--json"])
     first = {line["seed"]: line["trace_sha256"] for line in lines_of(capsys)}
-    main(["simulate", "--seed", "5", "--json", "--jobs", "1"])
+    main(["test", "simulate", "--seed", "5", "--json", "--jobs", "1"])
     [alone] = lines_of(capsys)
     assert first[5] == alone["trace_sha256"]
 
@@ -63,17 +63,17 @@ def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]
 @pytest.mark.nightly
 def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) -> None:
     """A finding gives status 1, and the printed command reproduces it with the same trace."""
-    assert main(["simulate", "--seeds", "1..4"]) == 1
+    assert main(["test", "simulate", "--seeds", "1..4"]) == 1
     told, _ = capsys.readouterr()
     assert re.search(r"✗ seed [24], toy: a pause after a partition", told)
     assert "2 of 4 seeds failed" in told
     [shrunk] = [path for path in re.findall(r"--rerun (\S+)", told) if "shrunk" in path]
-    assert main(["simulate", "--rerun", shrunk]) == 1
+    assert main(["test", "simulate", "--rerun", shrunk]) == 1
     again, _ = capsys.readouterr()
     assert "the same trace as in the file\n" in again
     assert "✗ toy: a pause after a partition" in again
     assert "‖ paused" in again
-    assert main(["simulate", "--rerun", shrunk, "--json"]) == 1
+    assert main(["test", "simulate", "--rerun", shrunk, "--json"]) == 1
     [line] = lines_of(capsys)
     assert (line["same_trace"], line["same_code"]) == (True, True)
 
@@ -81,19 +81,19 @@ def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) ->
 @pytest.mark.nightly
 def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.CaptureFixture[str]) -> None:
     """It blames the code if that has changed. Otherwise the run isn't deterministic, which is itself a failure."""
-    main(["simulate", "--seed", "2", "--no-shrink"])
+    main(["test", "simulate", "--seed", "2", "--no-shrink"])
     path = Path("simulation-failures/core-2.json")
     file = json.loads(path.read_text())
     file["trace_sha256"], file["run"]["seed"] = "another", 5
     path.write_text(json.dumps(file))
     capsys.readouterr()
-    assert main(["simulate", "--rerun", str(path)]) == 1
+    assert main(["test", "simulate", "--rerun", str(path)]) == 1
     assert "isn't deterministic" in capsys.readouterr().out
     file["code_sha256"] = "another"
     path.write_text(json.dumps(file))
     file["commit"], file["run"]["faults"] = "a1b2c3-dirty", []
     path.write_text(json.dumps(file))
-    assert main(["simulate", "--rerun", str(path)]) == 0
+    assert main(["test", "simulate", "--rerun", str(path)]) == 0
     told, warned = capsys.readouterr()
     change = f"the code has changed since (then a1b2c3-dirty, now {origin().commit})"
     assert told.endswith(f"\nnothing found, but not as in the file: {change}\n")
@@ -103,7 +103,7 @@ def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.Capture
 @pytest.mark.nightly
 def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     """Another version of SQLite or Python may behave differently, which isn't the simulator's fault."""
-    main(["simulate", "--seed", "2", "--no-shrink"])
+    main(["test", "simulate", "--seed", "2", "--no-shrink"])
     path = Path("simulation-failures/core-2.json")
     file = json.loads(path.read_text())
     assert file["commit"] == origin().commit
@@ -111,11 +111,11 @@ def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) 
     file["trace_sha256"], file["run"]["faults"], file["versions"]["SQLite"] = "another", [], "3.1"
     path.write_text(json.dumps(file))
     capsys.readouterr()
-    assert main(["simulate", "--rerun", str(path)]) == 0
+    assert main(["test", "simulate", "--rerun", str(path)]) == 0
     told, warned = capsys.readouterr()
     assert f"another trace than in the file: SQLite was 3.1, is {origin().versions['SQLite']}\n" in told
     assert f"SQLite was 3.1, is {origin().versions['SQLite']}" in warned
-    assert main(["simulate", "--rerun", str(path), "--json"]) == 0
+    assert main(["test", "simulate", "--rerun", str(path), "--json"]) == 0
     [line] = lines_of(capsys)
     assert (line["same_code"], line["same_versions"], line["same_trace"]) == (True, False, False)
 
@@ -123,16 +123,16 @@ def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) 
 @pytest.mark.nightly
 def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[str]) -> None:
     """The shrunk run's timeline is kept, and so is a user's own file."""
-    main(["simulate", "--seed", "2"])
+    main(["test", "simulate", "--seed", "2"])
     folder = Path("simulation-failures")
     shrunk = (folder / "core-2.txt").read_text()
     (folder / "core-2.json").rename("notes.json")
     Path("notes.txt").write_text("mine")
     capsys.readouterr()
-    assert main(["simulate", "--rerun", "notes.json"]) == 1
+    assert main(["test", "simulate", "--rerun", "notes.json"]) == 1
     assert "time line: notes.replay.txt, notes.replay.html" in capsys.readouterr().out
     assert Path("notes.txt").read_text() == "mine"
-    assert main(["simulate", "--rerun", str(folder / "core-2.shrunk.json")]) == 1
+    assert main(["test", "simulate", "--rerun", str(folder / "core-2.shrunk.json")]) == 1
     assert (folder / "core-2.txt").read_text() == shrunk
     assert (folder / "core-2.shrunk.replay.html").exists()
 
@@ -153,7 +153,7 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
 )
 def test_a_replay_refuses_what_it_would_ignore(option: str, named: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The replay file determines the run."""
-    assert main(["simulate", "--rerun", "x.json", *option.split()]) == 2
+    assert main(["test", "simulate", "--rerun", "x.json", *option.split()]) == 2
     assert capsys.readouterr().err == f"keycluster: --rerun takes its settings from the file: leave out {named}\n"
 
 
@@ -173,14 +173,14 @@ def test_a_replay_of_a_run_that_cannot_be_is_refused(
     monkeypatch.delitem(worker.MODULES, Simulator.TORTURE)
     spec = json.loads(RunSpec(Simulator.CORE, 1, SECOND).to_json())
     Path("run.json").write_text(json.dumps(spec | damage))
-    assert main(["simulate", "--rerun", "run.json"]) == 2
+    assert main(["test", "simulate", "--rerun", "run.json"]) == 2
     assert error in capsys.readouterr().err
 
 
 @pytest.mark.nightly
 def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[str]) -> None:
     """A mark that was never hit is always reported, and is a failure with --coverage."""
-    arguments = ["simulate", "--seeds", "5..6", "--faults", "loss,crash"]
+    arguments = ["test", "simulate", "--seeds", "5..6", "--faults", "loss,crash"]
     assert main(arguments) == 0
     assert "marks never hit: toy: a node was paused, toy: this never happens" in capsys.readouterr().out
     assert main([*arguments, "--coverage"]) == 1
@@ -192,7 +192,7 @@ def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[s
 @pytest.mark.nightly
 def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[str]) -> None:
     """That would print a dozen lines above the one that matters."""
-    assert main(["simulate", "--seed", "5"]) == 0
+    assert main(["test", "simulate", "--seed", "5"]) == 0
     told = capsys.readouterr().out
     assert "never hit" not in told
     assert "without effect" not in told
@@ -202,7 +202,7 @@ def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[st
 @pytest.mark.nightly
 def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     """This shows a user how a run looks."""
-    assert main(["simulate", "--seed", "5", "--time", "3", "--timeline", "--out", "drawn"]) == 0
+    assert main(["test", "simulate", "--seed", "5", "--time", "3", "--timeline", "--out", "drawn"]) == 0
     assert "█ leads and serves" in capsys.readouterr().out
     assert {path.name for path in Path("drawn").iterdir()} == {"core-5.txt", "core-5.html"}
 
@@ -210,13 +210,13 @@ def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[s
 @pytest.mark.nightly
 def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     """No path is printed for a missing file. A failing run that isn't shrunk is drawn too."""
-    assert main(["simulate", "--seed", "5", "--timeline", "--out", "/proc/drawn"]) == 2
+    assert main(["test", "simulate", "--seed", "5", "--timeline", "--out", "/proc/drawn"]) == 2
     assert "time line" not in capsys.readouterr().out
     Path("drawn/core-5.txt").mkdir(parents=True)
-    assert main(["simulate", "--seed", "5", "--timeline", "--out", "drawn"]) == 2
-    assert main(["simulate", "--seed", "1013", "--timeline", "--no-shrink", "--out", "drawn"]) == 1
+    assert main(["test", "simulate", "--seed", "5", "--timeline", "--out", "drawn"]) == 2
+    assert main(["test", "simulate", "--seed", "1013", "--timeline", "--no-shrink", "--out", "drawn"]) == 1
     assert "no time line was drawn: the worker died" in capsys.readouterr().err
-    assert main(["simulate", "--seed", "2", "--timeline", "--no-shrink", "--out", "drawn"]) == 1
+    assert main(["test", "simulate", "--seed", "2", "--timeline", "--no-shrink", "--out", "drawn"]) == 1
     assert Path("drawn/core-2.txt").exists()
 
 
@@ -230,7 +230,7 @@ def test_a_failure_that_cannot_be_written_is_told(
         raise OSError(28, "No space left on device", str(path))
 
     monkeypatch.setattr(ReplayFile, "write", write)
-    assert main(["simulate", "--seeds", "1..4"]) == 1
+    assert main(["test", "simulate", "--seeds", "1..4"]) == 1
     warned = capsys.readouterr().err
     assert re.search("seed [24] failed: toy", warned)
     assert "No space left on device" in warned
@@ -245,7 +245,7 @@ def test_a_failure_that_cannot_be_written_is_told(
         ["--seeds", "5"],
         ["--seeds", "9..5"],
         ["--seeds", "1..2", "--seed", "3"],
-        ["--core", "--region"],
+        ["--core", "--whole-region"],
         ["--time", "0"],
         ["--time", "nan"],
         ["--jobs", "0"],
@@ -263,10 +263,10 @@ def test_a_failure_that_cannot_be_written_is_told(
 def test_a_wrong_command_line_is_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """One line names the option and the values that it accepts."""
     with pytest.raises(SystemExit) as ended:
-        main(["simulate", *arguments])
+        main(["test", "simulate", *arguments])
     assert ended.value.code == 2
     said = capsys.readouterr().err
-    if arguments != ["--core", "--region"] and len(arguments) == 2:
+    if arguments != ["--core", "--whole-region"] and len(arguments) == 2:
         assert re.search(
             rf"argument {arguments[0]}: (a whole number from|a number from|two seeds, ).*, not '{arguments[1]}'", said
         )
@@ -282,14 +282,14 @@ def test_a_wrong_command_line_is_status_2(arguments: list[str], capsys: pytest.C
         (["--rerun", "."], ".: Is a directory"),
         (["--seed", "2", "--out", "/dev/null/x"], "/dev/null/x"),
         (["--timeline"], "--timeline is for one run"),
-        (["--region", "--compiled"], "--compiled is for --core"),
-        (["--on", "nonsense://", "--seed", "1"], "no scheduler answers at nonsense://"),
+        (["--whole-region", "--compiled"], "--compiled is for --core"),
+        (["--scheduler", "nonsense://", "--seed", "1"], "no scheduler answers at nonsense://"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
 def test_what_cannot_be_done_is_one_line(arguments: list[str], error: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The status is 2, because 1 means that something was found."""
-    assert main(["simulate", *arguments]) == 2
+    assert main(["test", "simulate", *arguments]) == 2
     complaints = [
         line for line in capsys.readouterr().err.splitlines() if not line.startswith(("core:", "  hint:", "…"))
     ]
@@ -307,7 +307,7 @@ def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
         "sys.exit(main())"
     )
     process = subprocess.Popen(
-        [sys.executable, "-c", program, "simulate", "--no-compiled", "--seeds", "2000..9000", "--jobs", "2"],
+        [sys.executable, "-c", program, "test", "simulate", "--no-compiled", "--seeds", "2000..9000", "--jobs", "2"],
         stdout=subprocess.PIPE,
         stderr=terminal,
         env={

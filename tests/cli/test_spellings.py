@@ -1,4 +1,4 @@
-"""The shape of the command tree, and how the parser treats old spellings and mistakes."""
+"""The shape of the command tree, and how the parser treats the order of options and mistakes."""
 
 import argparse
 import re
@@ -7,9 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from keycluster.cli.main import main
-from keycluster.cli.old_spellings import RENAMED_COMMANDS
-from keycluster.cli.parser import Parser, all_commands, commands_with, find_command, subcommands
+from keycluster.cli.parser import Parser, all_commands, subcommands
 from keycluster.cli.tree import build_parser
 
 ROOT = build_parser()
@@ -41,31 +39,17 @@ def test_examples_in_help_parse():
             assert parse(line.removeprefix("  keycluster ")).run is COMMANDS[name].get_default("run")
 
 
-def test_old_spellings_are_hidden(capsys):
-    for old in RENAMED_COMMANDS:
-        with pytest.raises(KeyError):
-            find_command(ROOT, old)
-    for name, command in commands_with(ROOT, "renamed_flags").items():
-        flags = command.traits["renamed_flags"]
-        assert not set(flags) & set(re.findall(r"--[a-z-]+", COMMANDS[name].format_help()))
-    main(["completion", "bash"])
-    assert not re.findall(r"kubernetes-kms|kmip-certs|--open\b|--from\b", capsys.readouterr().out)
-
-
 @pytest.mark.parametrize(
     ("line", "same"),
     [
         ("--dir d --timeout=3 --json key list", "key list --dir d --timeout 3 --json"),
         ("iam --region user user --endpoints e list", "iam user list --region user --endpoints e"),
         ("--dir a status --dir b", "status --dir b"),
-        ("--dir token token --az init", "node create-token --az init --dir token"),
+        ("--dir node node create-token --az run", "node create-token --az run --dir node"),
         ("--dir d key tag -- k --json", "key tag --dir d -- k --json"),
         ("node --json --config run", "node run --config run --json"),
-        ("backup --dir d restore", "backup create restore --dir d"),
         ("backup --to verify", "backup create --to verify"),
-        ("backup --open --shares-file s verify f", "backup verify f --decrypt --shares-file s"),
-        ("backup --dir d verify f --open --force", "backup verify f --decrypt --dir d --force"),
-        ("audit query p --from=2026-01-01 --to 2026-01-02", "audit query p --since 2026-01-01 --until 2026-01-02"),
+        ("backup --dir d verify f", "backup verify f --dir d"),
     ],
 )
 def test_equivalent_lines(line, same):
@@ -78,13 +62,18 @@ def test_equivalent_lines(line, same):
         ("stauts", "unknown command 'stauts'; did you mean `status`?"),
         ("--dir d key lsit", "did you mean `key list`?"),
         ("node jion", "did you mean `node join`?"),
-        ("encrpyt", "did you mean `data encrypt`?"),
+        ("encrypt --key k", "unknown command 'encrypt'; did you mean `data encrypt`?"),
+        ("init", "did you mean `region init` or `hsm init`?"),
+        ("backup verfy", "did you mean `backup verify`?"),
+        ("backup --endpoints e region.backup", "unknown command 'region.backup'"),
+        ("backup verify f --force", "unrecognized arguments: --force"),
+        ("dev --seed x", "unrecognized arguments: --seed x; did you mean `--seed-file`?"),
+        ("key --lim 3 list", "unrecognized arguments: --lim"),
         ("--dri demo status", "unrecognized arguments: --dri; did you mean `--dir`?"),
         ("--dir d audit verify", "`audit verify` doesn't take --dir"),
         ("audit verify p --endpoints=e", "`audit verify` doesn't take --endpoints"),
         ("--dir d node list-tokens --jso", "unrecognized arguments: --jso"),
-        ("user create x", "did you mean `iam user`?"),
-        ("key encrypt", "did you mean `data encrypt`?"),
+        ("user create x", "did you mean `iam user` or `hsm user`?"),
         ("data encrypt --key k --out c", "unrecognized arguments: --out c\n"),
         ("zzz", "unknown command 'zzz'\n"),
         ("key list --limt=3", "did you mean `--limit`?\n  hint: see `keycluster key list --help`"),
@@ -102,8 +91,7 @@ def test_mistakes_are_explained(line, message, capsys, monkeypatch):
     assert message in capsys.readouterr().err
 
 
-def test_other_forms_of_a_flag_or_value():
-    assert parse("dev --see x") == parse("dev --seed-file x")
+def test_other_forms_of_a_value():
     assert parse("audit verify p --since 2026-1-5") == parse("audit verify p --since 2026-01-05")
     assert parse("backup create --to p --every 2d") == parse("backup create --to p --every 48")
 
@@ -133,26 +121,3 @@ def test_no_bad_value_is_reported_by_its_parsers_name():
 def test_a_time_can_be_an_age(line, name):
     before = datetime.now(UTC).replace(second=0, microsecond=0)
     assert before <= getattr(parse(line), name) + timedelta(days=1) <= datetime.now(UTC) + timedelta(seconds=1)
-
-
-@pytest.mark.parametrize(
-    ("line", "told"),
-    [
-        ("backup verfy", "did you mean `backup verify`?"),
-        ("backup --force verfy", "did you mean `backup verify`?"),
-        ("backup help", "did you mean `backup --help`?"),
-        ("--dir d backup list", "the commands of `backup` are "),
-    ],
-)
-def test_a_word_that_is_taken_as_a_backups_name_is_pointed_out(line, told, capsys, monkeypatch):
-    monkeypatch.setattr(Parser, "asks_for_json", False)
-    assert parse(line) == parse(line.replace("backup", "backup create"))
-    printed = capsys.readouterr()
-    assert (printed.out, printed.err.count("is taken as a file name")) == ("", 1)
-    assert told in printed.err
-
-
-@pytest.mark.parametrize("line", ["backup ./list", "backup a.backup", "backup create list", "node --config c"])
-def test_a_clear_file_name_gets_no_remark(line, capsys):
-    parse(line)
-    assert capsys.readouterr().err == ""

@@ -1,4 +1,4 @@
-"""The command line of `keycluster torture`: rejected options, and the report of a run."""
+"""The command line of `keycluster test torture`: rejected options, and the report of a run."""
 
 from collections import Counter
 from pathlib import Path
@@ -31,7 +31,7 @@ def test_number_out_of_range_is_refused(
 ) -> None:
     """The error gives the range, and comes before anything is created."""
     with pytest.raises(SystemExit) as ended:
-        main(["torture", "--dir", str(tmp_path / "region"), *words.split()])
+        main(["test", "torture", "--dir", str(tmp_path / "region"), *words.split()])
     assert ended.value.code == 2
     assert complaint in capsys.readouterr().err
     assert not (tmp_path / "region").exists()
@@ -43,14 +43,14 @@ def test_number_out_of_range_is_refused(
 )
 def test_unknown_kind_is_refused(kinds: str, named: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """That includes a kind that only simulators have. The status differs from that of a finding."""
-    assert main(["torture", "--dir", str(tmp_path / "region"), "--faults", kinds]) == 2
+    assert main(["test", "torture", "--dir", str(tmp_path / "region"), "--faults", kinds]) == 2
     assert f"no faults of kind {named}\n" in capsys.readouterr().err
 
 
 def test_folder_that_is_unfit_is_status_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """It isn't a finding about the region."""
     (tmp_path / "file").touch()
-    assert main(["torture", "--dir", str(tmp_path / "file")]) == 2
+    assert main(["test", "torture", "--dir", str(tmp_path / "file")]) == 2
     assert "is not a folder" in capsys.readouterr().err
 
 
@@ -73,7 +73,7 @@ def test_result_is_told_in_plain_english(
         torture.report.failures += [Failure("currency", "why")] * count
 
     monkeypatch.setattr("keycluster.simulations.torture.run.run_in", run_in)
-    assert main(["torture", "--dir", str(tmp_path)]) == 1
+    assert main(["test", "torture", "--dir", str(tmp_path)]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert all(line.startswith(start) for line, start in zip(lines, told, strict=False))
 
@@ -88,6 +88,6 @@ def test_what_goes_on_is_told_where_there_is_no_terminal(
             progress(doing, 1.0, faults, calls)
 
     monkeypatch.setattr("keycluster.simulations.torture.run.run_in", run_in)
-    assert main(["torture", "--dir", str(tmp_path)]) == 0
+    assert main(["test", "torture", "--dir", str(tmp_path)]) == 0
     told = capsys.readouterr().err.splitlines()
     assert told[1:] == ["torture: faults: 0 faults, 1 call", "torture: judging: 2 faults, 40 calls"]

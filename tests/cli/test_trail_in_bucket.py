@@ -52,8 +52,8 @@ def folder(made: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> Path:
     "command",
     [
         "audit query PLACE --json",
-        "audit query PLACE --from 2027-01-15T09:00 --to 2027-01-15T10:00",
-        f"usage PLACE --account {ACCOUNT} --month 2027-01 --json",
+        "audit query PLACE --since 2027-01-15T09:00 --until 2027-01-15T10:00",
+        f"audit usage PLACE --account {ACCOUNT} --month 2027-01 --json",
         "audit verify PLACE",
         "audit verify PLACE --since 2027-01-01 --json",
     ],
@@ -105,7 +105,7 @@ def test_aws_cli_validates_a_bucket(folder: Path) -> None:
             "s3://trail needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'",
         ),
         ("audit verify s3://nowhere", "", "s3://nowhere: NoSuchBucket"),
-        (f"usage s3://empty --account {ACCOUNT} --month 2027-01", "", "s3://empty has no audit trail"),
+        (f"audit usage s3://empty --account {ACCOUNT} --month 2027-01", "", "s3://empty has no audit trail"),
     ],
 )
 def test_what_is_missing_is_named(

@@ -5,8 +5,7 @@ import argparse
 import pytest
 
 from keycluster.cli.common.nouns import SUMMARIES
-from keycluster.cli.old_spellings import RENAMED_COMMANDS
-from keycluster.cli.parser import Parser, all_commands, find_command, top_level_word
+from keycluster.cli.parser import INSTALLED_SPELLINGS, all_commands, find_command, top_level_word
 from keycluster.cli.tree import build_parser
 
 WHOLE = build_parser()
@@ -32,15 +31,6 @@ def test_the_help_needs_no_branch() -> None:
 
 @pytest.mark.parametrize("before", ["", "help", "--json", "--dir iam", "--region=iam help --timeout 1"])
 def test_the_branch_is_the_one_that_the_parser_chooses(before: str) -> None:
-    for command in (*SUMMARIES, *RENAMED_COMMANDS):
+    for command in (*SUMMARIES, *INSTALLED_SPELLINGS):
         words = [*before.split(), *command.split()]
-        assert top_level_word(words) == WHOLE._normalised(words)[0][0]
-
-
-def test_a_new_command_accepts_no_abbreviated_flags(capsys: pytest.CaptureFixture[str]) -> None:
-    command = Parser(prog="keycluster key polish")
-    command.add_argument("--thoroughly", action="store_true")
-    assert command.parse_args(["--thoroughly"]).thoroughly
-    with pytest.raises(SystemExit):
-        command.parse_args(["--thorough"])
-    assert "did you mean `--thoroughly`?" in capsys.readouterr().err
+        assert top_level_word(words) == WHOLE._normalised(words)[0]

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster import KeyClient
-from keycluster.client.endpoints import Credentials, NodeAddress, read_endpoints, split_address
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import NodeAddress, read_endpoints, split_address
 from keycluster.cluster.types import NodeId
 
 FILE = {

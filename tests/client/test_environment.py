@@ -9,7 +9,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.envelope.format import Suite
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.key_client import KeyClient

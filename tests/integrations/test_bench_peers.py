@@ -1,4 +1,4 @@
-"""`keycluster bench --peers` with the real Vault."""
+"""`keycluster test bench --peers` with the real Vault."""
 
 import json
 import os
@@ -37,7 +37,7 @@ def rounds(monkeypatch) -> list[tuple[int, int]]:
 def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
     monkeypatch.setenv("PATH", f"{Path(program('vault')).parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setattr(emulators, "EMULATORS", ())
-    assert main(["bench", "--peers", "--seconds", "0.2", "--rounds", "1", "--json"]) == 0
+    assert main(["test", "bench", "--peers", "--seconds", "0.2", "--rounds", "1", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     rows, latencies = result["vault"], result["vault_latency"]
     assert [row["load"] for row in latencies] == [load.name for load in RECONNECTIONS]

@@ -138,7 +138,7 @@ class Chart:
 
     def check_data(self):
         for pod in PODS:
-            assert self.run("decrypt", pod=pod, input=self.ciphertext).strip() == "payload"
+            assert self.run("data", "decrypt", pod=pod, input=self.ciphertext).strip() == "payload"
 
     def back_up(self, job):
         """Runs the CronJob's pod to its end, and returns it."""
@@ -350,7 +350,7 @@ def test_the_region_forms_across_zones_and_serves(chart):
         assert pod.probe("livenessProbe")
         assert "key file" not in pod.log
     chart.run("key", "create", "--alias", "alias/app")
-    chart.ciphertext = chart.run("encrypt", "--key", "alias/app", input="payload")
+    chart.ciphertext = chart.run("data", "encrypt", "--key", "alias/app", input="payload")
     chart.check_data()
 
     [port] = chart.runner.get("services", "keycluster")["spec"]["ports"]
@@ -452,7 +452,7 @@ def test_one_volume_prevents_a_second_region_and_can_recover_the_first(chart):
     chart.runner.delete(survivor)
     chart.until_logged(survivor, "held for maintenance")
     held = chart.pods[survivor]
-    held.exec("recover", "--config", "/run/keycluster/node.toml", "--yes")
+    held.exec("region", "recover", "--config", "/run/keycluster/node.toml", "--yes")
     held.exec(
         "access-key", "recover", "--config", "/run/keycluster/node.toml", "--save", "/run/keycluster/operator.json"
     )
@@ -473,10 +473,10 @@ def test_after_losing_all_volumes_the_pods_wait_for_a_restore(chart):
     first.file("/var/tmp/region.backup").write_bytes(chart.backup)
     first.file("/var/tmp/region.backup").chmod(0o640)
     files = ("--config", "/run/keycluster/node.toml", "--endpoints", "/run/keycluster/operator.json")
-    first.exec("restore", "/var/tmp/region.backup", *files, input=chart.shares)
+    first.exec("region", "restore", "/var/tmp/region.backup", *files, input=chart.shares)
     assert chart.until_healthy()["region_id"] == before["region_id"]
     chart.check_data()
-    chart.run("confirm-restore", "--without-trail")
+    chart.run("region", "confirm-restore", "--without-trail")
     assert chart.back_up("restored").process.returncode == 0
 
 

@@ -1,4 +1,4 @@
-"""`keycluster kubernetes-kms` with the real kube-apiserver and etcd."""
+"""`keycluster kubernetes run-plugin` with the real kube-apiserver and etcd."""
 
 import base64
 import json

@@ -100,9 +100,9 @@ def test_keyrings_and_our_client_read_each_other_in_the_other_region(tmp_path):
         shell.save({"keyrings.py": KEYRINGS, "plain": "plaintext"})
         arn = shell.boto3("kms").create_key(MultiRegion=True)["KeyMetadata"]["Arn"]
         replica = arn.replace(REGION, AWAY)
-        shell.run(f"keycluster key replicate {arn} {AWAY}; keycluster encrypt-file --key {arn} plain ours")
+        shell.run(f"keycluster key replicate {arn} {AWAY}; keycluster data encrypt-file --key {arn} plain ours")
         shell.run(f'eval "$(keycluster env --region {AWAY})"; {python} keyrings.py {replica}')
-        shell.run("keycluster decrypt-file theirs back; cmp plain back")
+        shell.run("keycluster data decrypt-file theirs back; cmp plain back")
         assert replica.encode() in (tmp_path / "theirs").read_bytes()
 
 
@@ -138,7 +138,9 @@ def test_opentofu_applies_and_destroys_replicas(tmp_path):
             state = workspace.state()
             for kind in ("aws_kms_replica_key", "aws_kms_replica_external_key"):
                 key_id = state[f"{kind}.replica"]["key_id"]
-                script = f"echo -n {kind} | keycluster encrypt --key {key_id} | keycluster decrypt --region {AWAY}"
+                script = (
+                    f"echo -n {kind} | keycluster data encrypt --key {key_id} | keycluster data decrypt --region {AWAY}"
+                )
                 assert shell.run(script).endswith(kind)
             assert "Resources: 5 destroyed" in workspace.destroy()
 
@@ -150,7 +152,7 @@ def test_aws_cli_rotates_imported_material(tmp_path):
             KEY=$(keycluster key create --origin external)
             openssl rand -out first 32; openssl rand -out second 32; openssl rand -out third 32
             keycluster key import $KEY first
-            echo -n secret | keycluster encrypt --key $KEY > blob
+            echo -n secret | keycluster data encrypt --key $KEY > blob
             aws kms get-parameters-for-import --key-id $KEY --wrapping-algorithm RSAES_OAEP_SHA_256 \
                 --wrapping-key-spec RSA_2048 --query '[PublicKey,ImportToken]' --output text > parameters
             cut -f1 parameters | base64 -d > public; cut -f2 parameters | base64 -d > token
@@ -164,7 +166,7 @@ def test_aws_cli_rotates_imported_material(tmp_path):
             keycluster key rotations $KEY
             aws kms list-key-rotations --key-id $KEY --include-key-material ALL_KEY_MATERIAL \
                 --query 'Rotations[].KeyMaterialState' --output text
-            keycluster decrypt --in blob
+            keycluster data decrypt --in blob
         """)
         print(output)
         assert "add --new" in output

@@ -116,6 +116,6 @@ def test_quick_start(release: Path, source: str, tmp_path: Path) -> None:
         commands = ["bash", "-euo", "pipefail", "-c", f"source .venv/bin/activate\n{use}{use_aws}{rest}"]
         shown = subprocess.run(commands, cwd=home, env=variables, stdout=subprocess.PIPE, text=True, check=True).stdout
     assert re.search(r"""^hello\n"arn:aws:kms:.*"\nb'4111 1111'$""", shown, re.MULTILINE)
-    assert f"ExecStart={home}/.venv/bin/keycluster node " in shown
+    assert f"ExecStart={home}/.venv/bin/keycluster node run " in shown
     assert VERSION in shown
     assert len(re.findall(rf"(?m) {COMMIT[:8]}$", shown)) == 3, "each node's row in `status`"

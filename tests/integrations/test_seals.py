@@ -82,7 +82,9 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
     machines.start("a")
     machines.until_ready_says("a")
     for name in "bc":
-        machines.run("join", *machines.config(name), given=machines.run("token", "--az", name).encode())
+        machines.run(
+            "node", "join", *machines.config(name), given=machines.run("node", "create-token", "--az", name).encode()
+        )
         machines.list_node(name)
         machines.start(name)
         machines.until_ready_says(name)
@@ -90,7 +92,7 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
         machines.until_serves(name, "voter")
         assert "failed" not in machines.run("seal", "test", *machines.config(name))
     machines.run("key", "create", "--alias", "alias/app")
-    ciphertext = machines.run("encrypt", "--key", "alias/app", given=b"before the power cut")
+    ciphertext = machines.run("data", "encrypt", "--key", "alias/app", given=b"before the power cut")
 
     def restart_all():
         began = time.monotonic()
@@ -99,7 +101,7 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
         for name in "abc":
             machines.until_ready_says(name)
         print(f"three nodes ready after {time.monotonic() - began:.1f} s")
-        assert "before the power cut" in machines.run("decrypt", given=ciphertext.encode())
+        assert "before the power cut" in machines.run("data", "decrypt", given=ciphertext.encode())
         for name in "abc":
             machines.kill(name)
 
@@ -130,7 +132,7 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
             print(stolen.until_ready_says(name, reason), end="")
             assert stolen.stop(name) == 0
             stolen.run("seal", "test", *stolen.config(name), status=1)
-            assert reason in stolen.run("recover", *stolen.config(name), "--yes", status=1)
+            assert reason in stolen.run("region", "recover", *stolen.config(name), "--yes", status=1)
 
     # The real nodes wait, and open once their devices are back.
     for name in "abc":
@@ -143,11 +145,11 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
     root.start("r")
     for name in "abc":
         machines.until_ready_says(name)
-    assert "before the power cut" in machines.run("decrypt", given=ciphertext.encode())
+    assert "before the power cut" in machines.run("data", "decrypt", given=ciphertext.encode())
 
     for name in "abc":
         machines.kill(name)
-    machines.run("recover", *machines.config("b"), "--yes")
+    machines.run("region", "recover", *machines.config("b"), "--yes")
     machines.start("b")
     machines.until_ready_says("b")
     secrets = ("user-pin", json.loads((c / "root-1.json").read_text())["secret_access_key"], "Traceback")
@@ -166,7 +168,7 @@ def test_systemd_creds_seals_a_node_and_tang_its_restored_copy(machines, servers
     subprocess.run([*decrypt, folder / file, tmp_path / name], check=True, timeout=60)
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
     words = ("--endpoints", str(machines.endpoints), "--shares", "1/1", "--shares-to", "shares")
-    machines.run("init", *machines.config("a"), *words)
+    machines.run("region", "init", *machines.config("a"), *words)
     machines.start("a")
     machines.until_ready_says("a")
     machines.run("key", "create", "--alias", "alias/app")
@@ -177,7 +179,7 @@ def test_systemd_creds_seals_a_node_and_tang_its_restored_copy(machines, servers
     machines.set_seals("b", by_tang(machines.prepare("b"), servers[0]))
     machines.endpoints = machines.folder / "restored.json"
     words = ("--endpoints", str(machines.endpoints), "--shares-file", "shares/share-1.txt")
-    machines.run("restore", "a/data", *machines.config("b"), "--account", "123456789012", *words)
+    machines.run("region", "restore", "a/data", *machines.config("b"), "--account", "123456789012", *words)
     machines.start("b")
     machines.until_ready_says("b")
     assert "alias/app" in machines.run("key", "list")

@@ -69,7 +69,7 @@ def test_every_resource_is_applied_changed_imported_and_destroyed(tmp_path):
     with workstation(tmp_path, "tofu", options=("--nodes", str(NODES), "--hsm", "2")) as shell:
         kms, iam, issuer = shell.boto3("kms"), shell.boto3("iam"), TokenIssuer()
         shell.save({"jwks.json": key_set(issuer).decode()})
-        shell.run(f"keycluster key create --alias alias/outside; keycluster iam issuer register {URL} --keys jwks.json")
+        shell.run(f"keycluster key create --alias alias/outside; keycluster iam issuer register {URL} --jwks jwks.json")
         outside = kms.describe_key(KeyId="alias/outside")["KeyMetadata"]["Arn"]
         variables = {
             "hsm": unused_hsm_cluster(shell),

@@ -1,4 +1,4 @@
-"""`keycluster kubernetes-init` with an in-memory Kubernetes API. tests/integrations/ has a real one."""
+"""`keycluster kubernetes init-pod` with an in-memory Kubernetes API. tests/integrations/ has a real one."""
 
 import copy
 import itertools
@@ -215,7 +215,7 @@ def test_pods_join_and_the_first_replaces_its_lost_node_under_a_quorum(cluster):
 
         def run(pod, setup):
             wait_for(lambda: setup.attempt() is None)
-            command = [sys.executable, "-m", "keycluster", "node", "--config", cluster.config_file(pod)]
+            command = [sys.executable, "-m", "keycluster", "node", "run", "--config", cluster.config_file(pod)]
             node = running.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
             running.callback(node.kill)
             return node

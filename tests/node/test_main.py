@@ -120,7 +120,7 @@ def test_helper_processes_import_only_listed_packages():
 
 @pytest.mark.parametrize("command", [" ".join(words) for words in SERVERS])
 @pytest.mark.parametrize(
-    "line", ["{} --config x", "--json {} --config=x", "{} --json --conf x --log debug --parent 7", "{} --c run --json"]
+    "line", ["{} --config x", "--json {} --config=x", "{} --json --config run --log-level debug --parent 7"]
 )
 def test_a_server_reads_its_options_as_the_command_line_does(command, line):
     words = line.format(command).split()
@@ -136,6 +136,7 @@ def test_a_server_reads_its_options_as_the_command_line_does(command, line):
         "node join --config x",
         "hsm --config x",
         "node --config x run",
+        "node run --conf x",
         "node run --config x --help",
         "hsm run --config x --log-level loud",
     ],

@@ -23,7 +23,7 @@ NEW_ACCESS_KEY = AccessKeySecret("AKIANEWEXAMPLE123456", "anothersecretanotherse
 
 
 async def fetch(client: KeyClient, path: Path) -> None:
-    """Downloads a backup as `keycluster backup` does."""
+    """Downloads a backup as `keycluster backup create` does."""
     begun = await client.create_backup()
     content = begun.head
     for number in range(begun.parts):

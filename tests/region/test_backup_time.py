@@ -61,21 +61,21 @@ async def test_many_keys_are_backed_up_and_restored(tmp_path: Path) -> None:
         for name in ("a1", "b1"):
             machines.configure(name, az="room-a")
         shares = ("--shares", "1/1", "--shares-to", "shares")
-        machines.run("init", *machines.config("a1"), "--endpoints", str(machines.endpoints), *shares)
+        machines.run("region", "init", *machines.config("a1"), "--endpoints", str(machines.endpoints), *shares)
         machines.start("a1")
         machines.until_serves("a1", "voter")
-        machines.run("quota", "123456789012", "--keys", str(KEYS))
+        machines.run("account", "quota", "123456789012", "--keys", str(KEYS))
         print()
         async with KeyClient.from_endpoints(machines.endpoints, timeout=60) as client:
             with timed(f"making {KEYS:,} keys"):
                 keys, sealed = await fill(client)
-        with timed("keycluster backup"):
-            machines.run("backup", "region.backup", seconds_max=STEP_S_MAX)
+        with timed("keycluster backup create"):
+            machines.run("backup", "create", "region.backup", seconds_max=STEP_S_MAX)
         machines.kill("a1")
 
         machines.endpoints = tmp_path / "restored.json"
-        restore = ("restore", "region.backup", *machines.config("b1"), "--endpoints", str(machines.endpoints))
-        with timed(f"keycluster restore, of {(tmp_path / 'region.backup').stat().st_size / (1 << 20):.1f} MiB"):
+        restore = ("region", "restore", "region.backup", *machines.config("b1"), "--endpoints", str(machines.endpoints))
+        with timed(f"keycluster region restore, of {(tmp_path / 'region.backup').stat().st_size / (1 << 20):.1f} MiB"):
             machines.run(*restore, "--shares-file", "shares/share-1.txt", seconds_max=STEP_S_MAX)
         with timed("from the node's start until it serves"):
             machines.start("b1")

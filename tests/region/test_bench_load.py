@@ -1,4 +1,4 @@
-"""`keycluster bench` with a mix, a ramp and a report, against a real node."""
+"""`keycluster test bench` with a mix, a ramp and a report, against a real node."""
 
 import json
 import re
@@ -25,7 +25,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 def test_a_mix_makes_its_calls_in_proportion_and_the_report_plots_them(region: DevRegion, tmp_path: Path) -> None:
     report = tmp_path / "report.html"
     mix = ("--mix", "decrypt=3,generate-data-key=1")
-    done = region.operate("bench", "--rate", "40", "--seconds", "1", *mix, "--report", str(report), "--json")
+    done = region.operate("test", "bench", "--rate", "40", "--seconds", "1", *mix, "--report", str(report), "--json")
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["answered"] == 40
     with SyncKeyClient.from_endpoints(region.endpoints_file) as client:
@@ -38,13 +38,13 @@ def test_a_mix_makes_its_calls_in_proportion_and_the_report_plots_them(region: D
     assert page.count("<polyline") == 6
     assert not re.search(r"src=|href=|url\((?![\"']?data:)|@import", page), "the page is self-contained"
 
-    again = region.operate("bench", "--rate", "40", "--seconds", "600", "--report", str(report))
+    again = region.operate("test", "bench", "--rate", "40", "--seconds", "600", "--report", str(report))
     assert (again.returncode, report.read_text()) == (1, page)
     assert "exists" in again.stderr
 
 
 def test_a_ramp_says_if_its_first_rate_misses_the_limit(region: DevRegion) -> None:
-    done = region.operate("bench", "--ramp", "0.001", "--seconds", "0.2", "--json")
+    done = region.operate("test", "bench", "--ramp", "0.001", "--seconds", "0.2", "--json")
     result = json.loads(done.stdout)
     assert (done.returncode, result["highest_rate"], {step["rate"] for step in result["steps"]}) == (1, None, {100})
     assert "try a lower --rate" in done.stderr
@@ -64,5 +64,5 @@ def test_a_ramp_says_if_its_first_rate_misses_the_limit(region: DevRegion) -> No
 )
 def test_mistakes_are_usage_errors(words: str, message: str, capsys) -> None:
     with pytest.raises(SystemExit, match="2"):
-        sys.exit(main(["bench", *words.split()]))
+        sys.exit(main(["test", "bench", *words.split()]))
     assert message in capsys.readouterr().err

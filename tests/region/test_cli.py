@@ -47,7 +47,7 @@ def test_a_keys_everyday_life(shell: Shell) -> None:
     shell.says("alias", "delete", "alias/more")
     shell.says("key", "tag", key, "stage=test")
     shell.says("key", "untag", key, "team")
-    assert shell.says("key", "tags", key).splitlines()[1:] == ["stage  test"]
+    assert shell.says("key", "list-tags", key).splitlines()[1:] == ["stage  test"]
     shell.says("key", "update-description", key, "paid orders")
     shell.says("key", "enable-rotation", key, "--days", "90")
     shell.says("key", "rotate", key)
@@ -79,7 +79,7 @@ def test_awss_empty_errors_get_a_word(shell: Shell, tmp_path: Path, capfd: pytes
     (tmp_path / "plain").write_bytes(MESSAGE)
     key = shell.says("key", "create", "--alias", "alias/word")
     for words, hint in (
-        (("encrypt", "--key", "word", "--in", str(tmp_path / "plain")), "begins with alias/"),
+        (("data", "encrypt", "--key", "word", "--in", str(tmp_path / "plain")), "begins with alias/"),
         (("alias", "create", "word", key), "as in alias/app"),
     ):
         assert main(list(words)) == 1
@@ -114,11 +114,11 @@ def test_small_data_goes_through_pipes(region: DevRegion) -> None:
 
     key = run("key", "create", given=b"").stdout.decode().strip()
     content = bytes(range(256))
-    sealed = run("encrypt", "--key", key, "--context", "a=1", "--context", "b=2", given=content)
+    sealed = run("data", "encrypt", "--key", key, "--context", "a=1", "--context", "b=2", given=content)
     assert base64.b64decode(sealed.stdout)
-    opened = run("decrypt", "--context", "b=2", "--context", "a=1", given=sealed.stdout)
+    opened = run("data", "decrypt", "--context", "b=2", "--context", "a=1", given=sealed.stdout)
     assert (opened.returncode, opened.stdout, opened.stderr) == (0, content, b"")
-    refused = run("decrypt", "--context", "a=1", given=sealed.stdout)
+    refused = run("data", "decrypt", "--context", "a=1", given=sealed.stdout)
     assert (refused.returncode, refused.stdout) == (1, b"")
     assert b"--context" in refused.stderr
     assert len(refused.stderr.splitlines()) == 1
@@ -128,8 +128,8 @@ def test_ciphertext_is_read_as_people_save_it(shell: Shell, tmp_path: Path) -> N
     """Accepts a byte order mark, PowerShell's UTF-16, wrapped lines, and the JSON from --json or AWS's tools."""
     key, plain = shell.says("key", "create"), tmp_path / "plain"
     plain.write_bytes(MESSAGE)
-    text = shell.says("encrypt", "--key", key, "--in", plain)
-    answer = shell.says("encrypt", "--key", key, "--in", plain, "--json")
+    text = shell.says("data", "encrypt", "--key", key, "--in", plain)
+    answer = shell.says("data", "encrypt", "--key", key, "--in", plain, "--json")
     sealed = tmp_path / "sealed"
     for content in (
         f"{text}\r\n".encode("utf-8-sig"),
@@ -139,14 +139,14 @@ def test_ciphertext_is_read_as_people_save_it(shell: Shell, tmp_path: Path) -> N
         answer.encode("utf-16"),
     ):
         sealed.write_bytes(content)
-        assert shell.says("decrypt", "--in", sealed) == MESSAGE.decode()
+        assert shell.says("data", "decrypt", "--in", sealed) == MESSAGE.decode()
     for content, cause in (
         (b"", "it is empty"),
         (base64.b64decode(text), "Base64"),
         (b'{"Plaintext": "eA=="}', "CiphertextBlob"),
     ):
         sealed.write_bytes(content)
-        assert cause in shell.fails("decrypt", "--in", sealed)
+        assert cause in shell.fails("data", "decrypt", "--in", sealed)
 
 
 def test_data_commands(shell: Shell, tmp_path: Path) -> None:
@@ -154,16 +154,16 @@ def test_data_commands(shell: Shell, tmp_path: Path) -> None:
     first, second = (shell.says("key", "create") for _ in range(2))
     plain, sealed = tmp_path / "plain", tmp_path / "sealed"
     plain.write_bytes(MESSAGE)
-    sealed.write_text(shell.says("encrypt", "--key", first, "--in", plain))
-    sealed.write_text(shell.says("re-encrypt", "--key", second, "--in", sealed))
-    assert shell.says("decrypt", "--key", second, "--in", sealed) == MESSAGE.decode()
-    assert "IncorrectKeyException" in shell.fails("decrypt", "--key", first, "--in", sealed)
-    key, encrypted = map(base64.b64decode, shell.says("generate-data-key", "--key", first).splitlines())
+    sealed.write_text(shell.says("data", "encrypt", "--key", first, "--in", plain))
+    sealed.write_text(shell.says("data", "re-encrypt", "--key", second, "--in", sealed))
+    assert shell.says("data", "decrypt", "--key", second, "--in", sealed) == MESSAGE.decode()
+    assert "IncorrectKeyException" in shell.fails("data", "decrypt", "--key", first, "--in", sealed)
+    key, encrypted = map(base64.b64decode, shell.says("data", "generate-data-key", "--key", first).splitlines())
     sealed.write_bytes(base64.b64encode(encrypted))
-    opened = json.loads(shell.says("decrypt", "--in", sealed, "--json"))
+    opened = json.loads(shell.says("data", "decrypt", "--in", sealed, "--json"))
     assert base64.b64decode(opened["Plaintext"]) == key
-    assert len(shell.says("generate-data-key", "--key", first, "--without-plaintext").splitlines()) == 1
-    assert len(base64.b64decode(shell.says("random", "7"))) == 7
+    assert len(shell.says("data", "generate-data-key", "--key", first, "--without-plaintext").splitlines()) == 1
+    assert len(base64.b64decode(shell.says("data", "random", "7"))) == 7
 
 
 @pytest.mark.parametrize("suite", ["signed", "unsigned"])
@@ -173,9 +173,9 @@ def test_files_come_back(shell: Shell, tmp_path: Path, suite: str, size: int) ->
     key = shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(os.urandom(size))
-    shell.says("encrypt-file", plain, sealed, "--key", key, "--suite", suite, "--context", "a=1")
+    shell.says("data", "encrypt-file", plain, sealed, "--key", key, "--suite", suite, "--context", "a=1")
     opened.write_text("what was there before")
-    told = json.loads(shell.says("decrypt-file", sealed, opened, "--context", "a=1", "--json"))
+    told = json.loads(shell.says("data", "decrypt-file", sealed, opened, "--context", "a=1", "--json"))
     assert opened.read_bytes() == plain.read_bytes()
     assert told["KeyId"].endswith(key)
     assert opened.stat().st_mode & 0o777 == 0o600
@@ -188,14 +188,14 @@ def test_a_tampered_file_leaves_no_output(shell: Shell, tmp_path: Path, place: i
     key = shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(os.urandom(300_000))
-    shell.says("encrypt-file", plain, sealed, "--key", key)
+    shell.says("data", "encrypt-file", plain, sealed, "--key", key)
     content = bytearray(sealed.read_bytes())
     content[place] ^= 1
     sealed.write_bytes(content)
-    shell.fails("decrypt-file", sealed, opened)
+    shell.fails("data", "decrypt-file", sealed, opened)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["plain", "sealed"]
     opened.write_text("what was there before")
-    shell.fails("decrypt-file", sealed, opened)
+    shell.fails("data", "decrypt-file", sealed, opened)
     assert opened.read_text() == "what was there before"
 
 
@@ -204,11 +204,11 @@ def test_a_truncated_file_leaves_no_output(shell: Shell, tmp_path: Path) -> None
     key = shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(os.urandom(20_000))
-    shell.says("encrypt-file", plain, sealed, "--key", key)
+    shell.says("data", "encrypt-file", plain, sealed, "--key", key)
     content = sealed.read_bytes()
     for length in (0, 1, 300, 10_000, len(content) - 1):
         sealed.write_bytes(content[:length])
-        shell.fails("decrypt-file", sealed, opened)
+        shell.fails("data", "decrypt-file", sealed, opened)
         assert not opened.exists()
 
 
@@ -217,10 +217,10 @@ def test_a_file_that_another_key_encrypted_is_refused(shell: Shell, tmp_path: Pa
     key, another = shell.says("key", "create"), shell.says("key", "create")
     plain, sealed, opened = tmp_path / "plain", tmp_path / "sealed", tmp_path / "opened"
     plain.write_bytes(MESSAGE)
-    shell.says("encrypt-file", plain, sealed, "--key", key)
-    shell.fails("decrypt-file", sealed, opened, "--key", another)
+    shell.says("data", "encrypt-file", plain, sealed, "--key", key)
+    shell.fails("data", "decrypt-file", sealed, opened, "--key", another)
     assert not opened.exists()
-    shell.says("decrypt-file", sealed, opened, "--key", key)
+    shell.says("data", "decrypt-file", sealed, opened, "--key", key)
     assert opened.read_bytes() == MESSAGE
 
 
@@ -229,12 +229,12 @@ def test_files_that_cannot_be_are_named(shell: Shell, tmp_path: Path) -> None:
     key = shell.says("key", "create")
     plain = tmp_path / "plain"
     plain.write_text("x")
-    assert "No such file" in shell.fails("encrypt-file", tmp_path / "none", tmp_path / "out", "--key", key)
-    assert "Is a directory" in shell.fails("encrypt-file", tmp_path, tmp_path / "out", "--key", key)
-    assert "No such file" in shell.fails("encrypt-file", plain, tmp_path / "none" / "out", "--key", key)
-    assert "Is a directory" in shell.fails("encrypt-file", plain, tmp_path, "--key", key)
-    assert "/dev/full: No space left" in shell.fails("encrypt-file", plain, "/dev/full", "--key", key)
-    assert shell.says("encrypt-file", plain, "/dev/null", "--key", key)
+    assert "No such file" in shell.fails("data", "encrypt-file", tmp_path / "none", tmp_path / "out", "--key", key)
+    assert "Is a directory" in shell.fails("data", "encrypt-file", tmp_path, tmp_path / "out", "--key", key)
+    assert "No such file" in shell.fails("data", "encrypt-file", plain, tmp_path / "none" / "out", "--key", key)
+    assert "Is a directory" in shell.fails("data", "encrypt-file", plain, tmp_path, "--key", key)
+    assert "/dev/full: No space left" in shell.fails("data", "encrypt-file", plain, "/dev/full", "--key", key)
+    assert shell.says("data", "encrypt-file", plain, "/dev/null", "--key", key)
     assert Path("/dev/null").is_char_device()
 
 
@@ -244,13 +244,13 @@ def test_only_an_encrypted_file_is_replaced_unasked(shell: Shell, tmp_path: Path
     first, second = tmp_path / "a.txt", tmp_path / "b.txt"
     first.write_bytes(MESSAGE)
     second.write_text("another")
-    assert "isn't an encrypted file" in shell.fails("encrypt-file", "--key", key, first, second)
+    assert "isn't an encrypted file" in shell.fails("data", "encrypt-file", "--key", key, first, second)
     assert second.read_text() == "another"
-    assert shell.says("encrypt-file", "--key", key, "--force", first, second)
-    assert shell.says("encrypt-file", "--key", key, first, second)  # An older encrypted file.
+    assert shell.says("data", "encrypt-file", "--key", key, "--force", first, second)
+    assert shell.says("data", "encrypt-file", "--key", key, first, second)  # An older encrypted file.
     second.write_bytes(b"")  # An empty file, as `mktemp` creates.
-    assert shell.says("encrypt-file", "--key", key, first, second)
-    assert shell.says("decrypt-file", second, second)
+    assert shell.says("data", "encrypt-file", "--key", key, first, second)
+    assert shell.says("data", "decrypt-file", second, second)
     assert second.read_bytes() == MESSAGE
 
 
@@ -260,8 +260,8 @@ def test_a_file_goes_through_pipes(region: DevRegion, tmp_path: Path) -> None:
     notes.write_bytes(b"notes, ")
     script = (
         'set -e; key=$("$0" -m keycluster key create)\n'
-        'head -c 100000 /dev/zero | "$0" -m keycluster encrypt-file --key $key /dev/stdin sealed\n'
-        'cat sealed | "$0" -m keycluster decrypt-file /dev/stdin /dev/stdout >> notes'
+        'head -c 100000 /dev/zero | "$0" -m keycluster data encrypt-file --key $key /dev/stdin sealed\n'
+        'cat sealed | "$0" -m keycluster data decrypt-file /dev/stdin /dev/stdout >> notes'
     )
     done = subprocess.run(
         ["sh", "-c", script, sys.executable],
@@ -285,10 +285,10 @@ def test_refusals_are_one_line(shell: Shell, tmp_path: Path) -> None:
     assert error["code"] == "NotFoundException"
     assert error["error"]
     (tmp_path / "long").write_bytes(b"x" * 4097)
-    assert "more than 4096 bytes" in shell.fails("encrypt", "--key", "x", "--in", tmp_path / "long")
-    assert "not Base64" in shell.fails("decrypt", "--in", tmp_path / "long", "--context", "a=1")
+    assert "more than 4096 bytes" in shell.fails("data", "encrypt", "--key", "x", "--in", tmp_path / "long")
+    assert "not Base64" in shell.fails("data", "decrypt", "--in", tmp_path / "long", "--context", "a=1")
     assert "is not KEY=VALUE" in shell.fails("key", "create", "--tag", "novalue")
-    assert shell.fails("random", "9" * 30)
+    assert shell.fails("data", "random", "9" * 30)
     assert shell.fails("key", "describe", "bad\udcffbytes")
 
 
@@ -381,7 +381,7 @@ def test_access_keys_come_and_go(
         )
     )
     assert json.loads(shell.says("key", "list", "--json", "--endpoints", file)) == {"Keys": []}
-    assert "AccessDeniedException" in shell.fails("token", "--az", "x", "--endpoints", file)
+    assert "AccessDeniedException" in shell.fails("node", "create-token", "--az", "x", "--endpoints", file)
     other = tmp_path / "other.json"
     shell.says("access-key", "create", "--account", "000000000010", "--save", other)
     assert other.stat().st_mode & 0o777 == 0o600
@@ -444,14 +444,14 @@ def test_long_lines_stay_whole(region: DevRegion, shell: Shell, monkeypatch: pyt
     monkeypatch.setenv("COLUMNS", "20")
     key = shell.says("key", "create", "--tag", "t=a\x1b[31mb")
     assert f"arn:aws:kms:us-east-1:123456789012:key/{key}" in shell.says("key", "list")
-    assert shell.says("key", "tags", key).splitlines()[1] == "t    a\\x1b[31mb"
+    assert shell.says("key", "list-tags", key).splitlines()[1] == "t    a\\x1b[31mb"
 
 
 def test_an_operator_sees_and_changes_quotas(shell: Shell) -> None:
     """The region counts its keys automatically, soon after all nodes support that."""
     key = shell.says("key", "create")
-    made = json.loads(shell.says("quota", "123456789012", "--json"))
+    made = json.loads(shell.says("account", "quota", "123456789012", "--json"))
     assert (made["KeysMax"], made["AliasesMax"], made["BytesMax"]) == (100_000, 50, 1 << 30)
-    assert json.loads(shell.says("quota", "123456789012", "--aliases", "0", "--json"))["AliasesMax"] == 0
+    assert json.loads(shell.says("account", "quota", "123456789012", "--aliases", "0", "--json"))["AliasesMax"] == 0
     assert "LimitExceededException" in shell.fails("alias", "create", "alias/none", key)
-    assert "100,000" in shell.says("quota", "123456789012", "--aliases", "50")
+    assert "100,000" in shell.says("account", "quota", "123456789012", "--aliases", "50")

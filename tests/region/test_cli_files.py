@@ -20,9 +20,12 @@ from tests.support.region.dev_region import DevRegion, dev_region
 from tests.support.token_issuer import URL, TokenIssuer, key_set
 
 OUTPUTS = {
-    "region init --endpoints": ("init --config new.toml --endpoints {}", FileKind.EMPTY),
-    "region restore --endpoints": ("restore region.backup --config new.toml --endpoints {} {shares}", FileKind.EMPTY),
-    "region init --shares-to": ("init --config new.toml --endpoints new.json --shares-to {}", FileKind.EMPTY),
+    "region init --endpoints": ("region init --config new.toml --endpoints {}", FileKind.EMPTY),
+    "region restore --endpoints": (
+        "region restore region.backup --config new.toml --endpoints {} {shares}",
+        FileKind.EMPTY,
+    ),
+    "region init --shares-to": ("region init --config new.toml --endpoints new.json --shares-to {}", FileKind.EMPTY),
     "recovery-key create --shares-to": ("recovery-key create --replace --shares-to {}", FileKind.EMPTY),
     "access-key create --save": ("access-key create --account 123456789012 --save {}", FileKind.EMPTY),
     "access-key create --save-env": ("access-key create --account 123456789012 --save-env {}", FileKind.EMPTY),
@@ -35,12 +38,12 @@ OUTPUTS = {
     "iam get-session-token --save-env": ("iam get-session-token --save-env {}", FileKind.EMPTY),
     "service create --save": ("service create objects --save {}", FileKind.EMPTY),
     "service create --save-env": ("service create objects --save-env {}", FileKind.EMPTY),
-    "data sign --out": ("sign --key alias/p256 --in notes.txt --out {}", FileKind.EMPTY),
-    "key public-key --out": ("public-key --key alias/p256 --out {}", FileKind.EMPTY),
+    "data sign --out": ("data sign --key alias/p256 --in notes.txt --out {}", FileKind.EMPTY),
+    "key public-key --out": ("key public-key --key alias/p256 --out {}", FileKind.EMPTY),
     "endpoints export FILE": ("endpoints export {}", FileKind.EMPTY),
-    "backup create FILE": ("backup {}", FileKind.BACKUP),
-    "data encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", FileKind.ENCRYPTED),
-    "data decrypt-file TO": ("decrypt-file policy.enc {}", FileKind.OTHER),
+    "backup create FILE": ("backup create {}", FileKind.BACKUP),
+    "data encrypt-file TO": ("data encrypt-file --key alias/aes policy.json {}", FileKind.ENCRYPTED),
+    "data decrypt-file TO": ("data decrypt-file policy.enc {}", FileKind.OTHER),
 }
 """Maps each output path argument to a command line, and the kind of file that it may replace."""
 WITH_FORCE = (
@@ -53,26 +56,26 @@ WITH_FORCE = (
 OUTPUT_DIRECTORIES = {
     "dev --dir": ("dev --dir {}", "endpoints.json"),
     "hsm init --tenant": ("hsm init --config hsm.toml --passphrase-file passphrase --tenant {}", "ca.pem"),
-    "hsm kmip-cert issue --out": ("hsm kmip-client app {officer} --out {}", "client.key"),
+    "hsm kmip-cert issue --out": ("hsm kmip-cert issue app {officer} --out {}", "client.key"),
 }
 """Maps each output directory argument to a command line, and the name of a file that it creates there."""
 TEXTS = {
     "--endpoints": ("key list --endpoints {}", "alice.json"),
     "config check FILE": ("config check {}", "new.toml"),
-    "--shares-file": ("backup verify region.backup --open --shares-file {} {second}", "shares/share-1.txt"),
+    "--shares-file": ("backup verify region.backup --decrypt --shares-file {} {second}", "shares/share-1.txt"),
     "key create --policy": ("key create --policy {}", "policy.json"),
     "key put-policy FILE": ("key put-policy alias/aes {}", "policy.json"),
     "key import FILE": ("key import alias/external {} --encoding hex --wrapping-key-spec RSA_2048", "material.hex"),
-    "data decrypt --in": ("decrypt --in {}", "notes.b64"),
-    "data re-encrypt --in": ("re-encrypt --key alias/aes --in {}", "notes.b64"),
-    "data verify --signature": ("verify --key alias/p256 --in notes.txt --signature {}", "notes.sig"),
-    "data mac --check": ("mac --key alias/hmac --in notes.txt --check {}", "notes.mac"),
+    "data decrypt --in": ("data decrypt --in {}", "notes.b64"),
+    "data re-encrypt --in": ("data re-encrypt --key alias/aes --in {}", "notes.b64"),
+    "data verify --signature": ("data verify --key alias/p256 --in notes.txt --signature {}", "notes.sig"),
+    "data mac --check": ("data mac --key alias/hmac --in notes.txt --check {}", "notes.mac"),
     "iam role create --trust-policy": ("iam role create {0} --trust-policy {0}", "trust.json"),
     "iam role trust --trust-policy": ("iam role trust deploy --trust-policy {}", "trust.json"),
     "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
     "iam managed-policy create --document": ("iam managed-policy create {0} --document {0}", "identity.json"),
     "iam managed-policy update --document": ("iam managed-policy update p --document {}", "identity.json"),
-    "iam issuer register --jwks": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
+    "iam issuer register --jwks": (f"iam issuer register {URL} --jwks {{}}", "jwks.json"),
     "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
 }
 """Maps each text file argument to a command line that succeeds, and the file."""
@@ -222,19 +225,19 @@ def create_files(cli: CommandLine, region: DevRegion) -> None:
     }.items():
         Path(name).write_text(text)
     for line in (
-        "init --config old.toml --endpoints old.json",
+        "region init --config old.toml --endpoints old.json",
         "recovery-key create --shares 2/2 --shares-to shares",
-        "backup region.backup",
+        "backup create region.backup",
         "key create --alias alias/aes",
         "key create --alias alias/p256 --spec p256",
         "key create --alias alias/hmac --spec HMAC_256",
         "key create --alias alias/external --origin external",
         "key policy alias/aes > policy.json",
-        "encrypt --key alias/aes --in notes.txt > notes.b64",
-        "sign --key alias/p256 --in notes.txt > notes.sig",
-        "mac --key alias/hmac --in notes.txt > notes.mac",
-        "encrypt-file --key alias/aes notes.txt notes.enc",
-        "encrypt-file --key alias/aes policy.json policy.enc",
+        "data encrypt --key alias/aes --in notes.txt > notes.b64",
+        "data sign --key alias/p256 --in notes.txt > notes.sig",
+        "data mac --key alias/hmac --in notes.txt > notes.mac",
+        "data encrypt-file --key alias/aes notes.txt notes.enc",
+        "data encrypt-file --key alias/aes policy.json policy.enc",
         "iam role create deploy --trust-policy trust.json",
         "iam user create alice",
         "iam policy put p --user alice --document identity.json",
@@ -335,16 +338,16 @@ def test_scripts_may_overwrite_their_own_output(cli: CommandLine) -> None:
     for name in ("old.json", "old.toml", "old.key", "region.backup"):
         before = Path(name).read_bytes()
         Path("temporary").write_bytes(b"")
-        cli.ok(f"encrypt-file --key alias/aes {name} temporary")
-        cli.ok(f"decrypt-file temporary {name}")
-        cli.ok(f"encrypt-file --key alias/aes {name} {name} --force")
-        cli.ok(f"decrypt-file {name} {name}")
+        cli.ok(f"data encrypt-file --key alias/aes {name} temporary")
+        cli.ok(f"data decrypt-file temporary {name}")
+        cli.ok(f"data encrypt-file --key alias/aes {name} {name} --force")
+        cli.ok(f"data decrypt-file {name} {name}")
         assert Path(name).read_bytes() == before
 
 
 def test_a_link_does_not_hide_its_target(cli: CommandLine) -> None:
     Path("latest.backup").symlink_to("old.json")
-    assert "is an endpoints file" in cli.fails("backup latest.backup")
+    assert "is an endpoints file" in cli.fails("backup create latest.backup")
 
 
 @pytest.mark.parametrize("argument", TEXTS)
@@ -367,5 +370,5 @@ def test_the_ca_certificate_is_read_as_windows_saves_it(cli: CommandLine, encodi
 def test_plaintext_is_never_taken_for_text(cli: CommandLine) -> None:
     content = "a\r\nb".encode("utf-16")
     Path("plain").write_bytes(content)
-    Path("sealed").write_text(cli.ok("encrypt --key alias/aes --in plain"))
-    assert cli.json("decrypt --in sealed")["Plaintext"] == base64.b64encode(content).decode()
+    Path("sealed").write_text(cli.ok("data encrypt --key alias/aes --in plain"))
+    assert cli.json("data decrypt --in sealed")["Plaintext"] == base64.b64encode(content).decode()

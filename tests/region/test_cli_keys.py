@@ -28,22 +28,22 @@ WITH_ALIAS = {
     "key disable-rotation KEY": "key disable-rotation {aes}",
     "key rotations KEY": "key rotations {aes}",
     "key tag KEY": "key tag {aes} a=b",
-    "key list-tags KEY": "key tags {aes}",
+    "key list-tags KEY": "key list-tags {aes}",
     "key untag KEY": "key untag {aes} a",
     "alias create KEY": "alias create alias/{user} {aes}",
     "alias update KEY": "alias update alias/{user} {aes}",
-    "data encrypt --key": "encrypt --key {aes} --in plain > sealed",
-    "data decrypt --key": "decrypt --key {aes} --in sealed",
-    "data re-encrypt --key": "re-encrypt --key {aes} --in sealed",
-    "data re-encrypt --source-key": "re-encrypt --key {aes} --source-key {aes} --in sealed",
-    "data generate-data-key --key": "generate-data-key --key {aes}",
-    "data encrypt-file --key": "encrypt-file --key {aes} plain plain.enc",
-    "data decrypt-file --key": "decrypt-file --key {aes} plain.enc back",
-    "data sign --key": "sign --key {p256} --in plain --out signature",
-    "data verify --key": "verify --key {p256} --in plain --signature signature",
-    "key public-key --key": "public-key --key {p256}",
+    "data encrypt --key": "data encrypt --key {aes} --in plain > sealed",
+    "data decrypt --key": "data decrypt --key {aes} --in sealed",
+    "data re-encrypt --key": "data re-encrypt --key {aes} --in sealed",
+    "data re-encrypt --source-key": "data re-encrypt --key {aes} --source-key {aes} --in sealed",
+    "data generate-data-key --key": "data generate-data-key --key {aes}",
+    "data encrypt-file --key": "data encrypt-file --key {aes} plain plain.enc",
+    "data decrypt-file --key": "data decrypt-file --key {aes} plain.enc back",
+    "data sign --key": "data sign --key {p256} --in plain --out signature",
+    "data verify --key": "data verify --key {p256} --in plain --signature signature",
+    "key public-key --key": "key public-key --key {p256}",
     "key public-key KEY": "key public-key {p256}",
-    "data mac --key": "mac --key {hmac} --in plain",
+    "data mac --key": "data mac --key {hmac} --in plain",
     "iam policy put --on": "iam policy put p --user {user} --allow kms:Encrypt --on {aes}",
     "iam managed-policy create --on": "iam managed-policy create {user} --allow kms:Encrypt --on {aes}",
     "iam managed-policy update --on": "iam managed-policy update {user} --allow kms:Decrypt --on {aes}",
@@ -52,7 +52,7 @@ WITH_ALIAS = {
     "grant revoke KEY": "grant revoke {aes} {first}",
     "grant list KEY": "grant list {aes}",
     "grant retire KEY": "grant retire {aes} {second}",
-    "test bench --key": "bench --key {aes} --rate 10 --seconds 0.2",
+    "test bench --key": "test bench --key {aes} --rate 10 --seconds 0.2",
 }
 """A command that succeeds for each argument that names a key, in an order that works."""
 NOT_LOOKED_UP = {
@@ -119,9 +119,9 @@ def test_every_command_takes_an_alias(cli: CommandLine, prefix: str) -> None:
 
 
 def test_decrypt_file_refuses_the_alias_of_another_key(cli: CommandLine) -> None:
-    cli.ok(f"encrypt-file --key {cli.ok('key create')} plain plain.enc")
+    cli.ok(f"data encrypt-file --key {cli.ok('key create')} plain plain.enc")
     cli.ok("key create --alias alias/another")
-    assert "no data key" in cli.fails("decrypt-file --key alias/another plain.enc back")
+    assert "no data key" in cli.fails("data decrypt-file --key alias/another plain.enc back")
 
 
 def user_who_may(cli: CommandLine, name: str, actions: str) -> str:
@@ -192,7 +192,9 @@ def test_a_key_stores_life(cli: CommandLine, region: DevRegion) -> None:
     """Includes a password that the HSMs have changed in between."""
     hsm = region.read()["hsm"]
     anchor, cluster = Path(hsm["trust_anchor_file"]), hsm["cluster_id"]
-    set_password = f"hsm users set kmsuser --tenant {anchor.parent} --passphrase-file {hsm['officer_password_file']}"
+    set_password = (
+        f"hsm service-user set kmsuser --tenant {anchor.parent} --passphrase-file {hsm['officer_password_file']}"
+    )
     cli.ok(f"key-store disconnect {hsm['custom_key_store_id']}")
     cli.ok(f"key-store delete {hsm['custom_key_store_id']}")
     assert cli.json("key-store list") == {"CustomKeyStores": []}
@@ -210,7 +212,7 @@ def test_a_key_stores_life(cli: CommandLine, region: DevRegion) -> None:
 
     key = cli.ok("key create --key-store safe")
     assert store in cli.ok(f"key describe {key}")
-    cli.ok(f"encrypt --key {key} --in plain")
+    cli.ok(f"data encrypt --key {key} --in plain")
     cli.ok("key-store disconnect safe")
     assert "CustomKeyStoreHasCMKsException" in cli.fails("key-store delete safe")
 

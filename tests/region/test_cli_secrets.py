@@ -64,7 +64,7 @@ def test_no_key_is_created_without_a_place_for_it(cli: CommandLine) -> None:
     before = access_keys(cli)
     said = process(f"{OPERATORS_KEY} --save new", preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0)))
     assert "new: File too large" in said
-    for line in (OPERATORS_KEY, "token --az a"):
+    for line in (OPERATORS_KEY, "node create-token --az a"):
         assert "nothing was created" in process(line, preexec_fn=lambda: os.close(1))
     assert access_keys(cli) == before
     assert list(Path().iterdir()) == []
@@ -139,11 +139,13 @@ def test_a_join_token_that_cannot_be_printed_admits_nobody(cli: CommandLine, reg
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(Output, "result", lose)
-        assert "the join token wasn't delivered and has been revoked" in cli.fails("token --az b --role learner")
+        assert "the join token wasn't delivered and has been revoked" in cli.fails(
+            "node create-token --az b --node-role learner"
+        )
     Path("n9.toml").write_text(
         'region = "us-east-1"\nnode = "n9"\naz = "b"\nrole = "learner"\ndata = "data"\n'
         '[seal]\nkind = "key-file"\npath = "seal.key"\n'
         '[peer]\nlisten = "127.0.0.1:7710"\n[native]\nlisten = "127.0.0.1:7720"\n[aws]\nlisten = "127.0.0.1:7730"\n'
     )
-    assert "token" in cli.fails("join --config n9.toml --token-file token")
+    assert "token" in cli.fails("node join --config n9.toml --token-file token")
     assert "n9" not in cli.ok("status")

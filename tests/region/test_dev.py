@@ -305,7 +305,7 @@ def test_a_removed_node_stays_away(tmp_path: Path) -> None:
     """After a node is removed, the region restarts from its directory without that node."""
     with dev_region(tmp_path / "region", "--nodes", "2") as region:
         done = subprocess.run(
-            [sys.executable, "-m", "keycluster", "remove", "n2", "--endpoints", str(region.endpoints_file)],
+            [sys.executable, "-m", "keycluster", "node", "remove", "n2", "--endpoints", str(region.endpoints_file)],
             capture_output=True,
             text=True,
             timeout=WAIT_S_MAX,

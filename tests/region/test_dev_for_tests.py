@@ -86,14 +86,14 @@ def test_seeded_keys_have_the_given_material_and_settings(tmp_path):
 def test_an_existing_region_takes_changed_settings_but_no_other_keys(tmp_path):
     seed, folder = tmp_path / "seed.toml", tmp_path / "region"
     seed.write_text(key_entry(policy="{}"))
-    failed = dev("--dir", folder, "--seed", seed)
+    failed = dev("--dir", folder, "--seed-file", seed)
     assert failed.returncode == 1
     assert f"seed.toml: key {KEY}: " in failed.stderr
 
     seed.write_text(key_entry(aliases=["alias/new"]))
-    with dev_region(folder, "--nodes", "1", "--seed", str(seed)) as region:
+    with dev_region(folder, "--nodes", "1", "--seed-file", str(seed)) as region:
         region.boto3(region.node("n1")).disable_key(KeyId=KEY)
-    with dev_region(folder, "--nodes", "1", "--seed", str(seed)) as region:
+    with dev_region(folder, "--nodes", "1", "--seed-file", str(seed)) as region:
         assert not region.boto3(region.node("n1")).describe_key(KeyId="alias/new")["KeyMetadata"]["Enabled"]
         query = [sys.executable, "-m", "keycluster", "audit", "query", str(folder), "--json"]
         deadline = time.monotonic() + 60
@@ -102,7 +102,7 @@ def test_an_existing_region_takes_changed_settings_but_no_other_keys(tmp_path):
 
     for text, reason in ((key_entry(OTHER_KEY), "is not"), (key_entry(material="00" * 32), "differs from the one")):
         seed.write_text(text)
-        refused = dev("--dir", folder, "--seed", seed)
+        refused = dev("--dir", folder, "--seed-file", seed)
         assert refused.returncode == 1
         assert f"{reason} in region us-east-1" in refused.stderr
 

@@ -60,7 +60,7 @@ def test_settings_are_applied_also_after_a_change_and_losses_are_printed(seed, t
         aes = entry(1, OLD, OLD, metadata=[f"Description: {description}"], more=["NextKeyRotation: 2019-09-12"])
         aes += entry(2, OLD, metadata=[EXTERNAL]) + entry(3, metadata=[EXTERNAL, "Description: waits"])
         seed.write_text(seed_text(aes, aliases=[(f"alias/{number}", number) for number in (1, 2, 3)]))
-        with dev_region(tmp_path / "region", "--nodes", "1", "--seed", str(seed)) as region:
+        with dev_region(tmp_path / "region", "--nodes", "1", "--seed-file", str(seed)) as region:
             kms = region.boto3(region.node("n1"))
             keys = [kms.describe_key(KeyId=f"alias/{number}")["KeyMetadata"] for number in (1, 2, 3)]
             assert [(key["Origin"], key["KeyState"], key["Description"]) for key in keys] == [

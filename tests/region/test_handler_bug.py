@@ -46,7 +46,12 @@ def start_region(machines, *, buggy):
         if name == NAMES[0]:
             machines.init(name)
         else:
-            machines.run("join", *machines.config(name), given=machines.run("token", "--az", name).encode() + b"\n")
+            machines.run(
+                "node",
+                "join",
+                *machines.config(name),
+                given=machines.run("node", "create-token", "--az", name).encode() + b"\n",
+            )
             machines.list_node(name)
         machines.start(name, **({"program": BUGGY} if name in buggy else {}))
         machines.until_serves(name, "voter")

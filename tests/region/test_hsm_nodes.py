@@ -107,7 +107,7 @@ def test_aws_cli_takes_a_store_through_its_life(region: DevRegion, aws: Aws) -> 
     aws("delete-custom-key-store", "--custom-key-store-id", store)
     tenant, password_file = Path(hsm["trust_anchor_file"]).parent, hsm["officer_password_file"]
     officer = ("--tenant", str(tenant), "--passphrase-file", password_file, "--json")
-    told = region.command("hsm", "users", "set", "kmsuser", *officer)
+    told = region.command("hsm", "service-user", "set", "kmsuser", *officer)
     assert told.returncode == 0, told.stderr
     store = aws(
         "create-custom-key-store",

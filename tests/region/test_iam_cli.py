@@ -102,7 +102,7 @@ def test_issuers_and_whom_their_tokens_let_in(shell: Shell, tmp_path: Path) -> N
     """Only the trusted subject's token can assume the role, and only while the issuer is registered."""
     issuer, keys = TokenIssuer("RS256"), tmp_path / "keys.json"
     keys.write_bytes(key_set(issuer))
-    assert "key-1" in shell.says("iam", "issuer", "register", URL, "--keys", keys)
+    assert "key-1" in shell.says("iam", "issuer", "register", URL, "--jwks", keys)
     assert URL in shell.says("iam", "issuer", "list")
     shell.says("iam", "role", "create", "api", "--issuer", URL, "--subject", "system:serviceaccount:payments:*")
     shell.says("access-key", "create", "--account", ACCOUNT, "--save-env", tmp_path / "root.env")
@@ -167,5 +167,5 @@ def test_mistakes_are_told_in_a_line(shell: Shell, tmp_path: Path) -> None:
     assert "exists" in shell.fails("iam", "access-key", "create", "--user", "fool", "--save", there)
     assert shell.says("iam", "access-key", "list", "--user", "fool").splitlines()[1:] == []
     assert "go together" in shell.fails("iam", "role", "create", "r", "--issuer", URL)
-    assert "neither a JSON Web Key Set nor PEM" in shell.fails("iam", "issuer", "register", URL, "--keys", there)
+    assert "neither a JSON Web Key Set nor PEM" in shell.fails("iam", "issuer", "register", URL, "--jwks", there)
     assert "KEY=VALUE" in shell.fails("grant", "create", "k", "user/fool", "--allow", "Encrypt", "--context", "x")

@@ -209,10 +209,10 @@ def test_the_blocking_client_has_the_operations_too(region):
 
 
 def test_leaving_an_organisation_takes_effect_at_every_node(cli, region):
-    cli.ok(f"organisation add o-acme {ACCOUNT} --path o-acme/r-ab12/")
-    assert cli.ok("organisation list").splitlines()[1].split()[:3] == ["o-acme", ACCOUNT, "r-ab12"]
-    assert "remove it from there first" in cli.stderr(f"organisation add o-other {ACCOUNT}", 1)
-    cli.ok(f"organisation remove {ACCOUNT}")
+    cli.ok(f"account organisation add o-acme {ACCOUNT} --path o-acme/r-ab12/")
+    assert cli.ok("account organisation list").splitlines()[1].split()[:3] == ["o-acme", ACCOUNT, "r-ab12"]
+    assert "remove it from there first" in cli.stderr(f"account organisation add o-other {ACCOUNT}", 1)
+    cli.ok(f"account organisation remove {ACCOUNT}")
 
     async def rounds():
         async with Team.of(region) as team, KeyClient.from_endpoints(region.endpoints_file) as root:

@@ -123,7 +123,7 @@ def leader(cli):
 def test_static_keys_keep_their_audience_and_need_replace(region, cli, server):
     for name, issuers in {"old": [OLD], "both": [OLD, NEW], "new": [NEW]}.items():
         Path(name).write_bytes(key_set(*issuers))
-    register = f"iam issuer register {server.url} --keys"
+    register = f"iam issuer register {server.url} --jwks"
     cli.ok(f"{register} old --audience app")
     assume = role_for(region, server, aud="app")
     assert "--replace" in cli.fails(f"{register} new")

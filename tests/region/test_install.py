@@ -37,18 +37,20 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
     machines.start("a1")
     machines.until_serves("a1", "voter")
     key = machines.run("key", "create")
-    sealed = machines.run("encrypt", "--key", key, given=b"made with one node")
+    sealed = machines.run("data", "encrypt", "--key", key, given=b"made with one node")
     # The token in the first line of standard input, the passphrase in the second.
-    token = machines.run("token", "--az", "room-b")
-    assert "b1 is admitted" in machines.run("join", *machines.config("b1"), given=token.encode() + b"\n" + PASSPHRASE)
+    token = machines.run("node", "create-token", "--az", "room-b")
+    assert "b1 is admitted" in machines.run(
+        "node", "join", *machines.config("b1"), given=token.encode() + b"\n" + PASSPHRASE
+    )
     machines.start("b1", given=PASSPHRASE)
     token_file = machines.folder / "c.token"
-    token_file.write_text(machines.run("token", "--az", "room-c"))
-    machines.run("join", *machines.config("c1"), "--token-file", str(token_file))
+    token_file.write_text(machines.run("node", "create-token", "--az", "room-c"))
+    machines.run("node", "join", *machines.config("c1"), "--token-file", str(token_file))
     machines.start("c1")
     for name in ("b1", "c1"):
         machines.until_serves(name, "voter")
-    again = machines.run("join", *machines.config("c1"), "--token-file", str(token_file), status=1)
+    again = machines.run("node", "join", *machines.config("c1"), "--token-file", str(token_file), status=1)
     assert "in use" in again
     async with KeyClient.from_endpoints(machines.endpoints) as client:  # The file still names a1 alone.
         with trio.fail_after(WAIT_S_MAX):
@@ -71,7 +73,7 @@ async def test_a_region_is_installed_grown_and_shrunk(machines: Machines) -> Non
             opened = await client.at(name).decrypt(ciphertext_blob=base64.b64decode(sealed))
             assert opened.plaintext == b"made with one node"
     # Removal is permanent: the node exits and is not admitted again.
-    assert "is removed from the region" in machines.run("remove", "c1")
+    assert "is removed from the region" in machines.run("node", "remove", "c1")
     assert machines.end_of("c1") == 1
     machines.start("c1")
     assert machines.end_of("c1") == 1
@@ -147,19 +149,21 @@ def test_mistakes_are_one_line(machines: Machines) -> None:
         return complaint
 
     endpoints = ("--endpoints", str(machines.endpoints))
-    assert "voter" in fails("init", *machines.config("a1"), *endpoints)
+    assert "voter" in fails("region", "init", *machines.config("a1"), *endpoints)
     assert not machines.endpoints.exists()
-    assert "holds no node yet" in fails("node", *machines.config("a1"))
-    assert "not a complete join token" in fails("join", *machines.config("a1"), given=b"nonsense\n")
-    assert "No such file" in fails("join", *machines.config("a1"), "--token-file", str(machines.folder / "none"))
+    assert "holds no node yet" in fails("node", "run", *machines.config("a1"))
+    assert "not a complete join token" in fails("node", "join", *machines.config("a1"), given=b"nonsense\n")
+    assert "No such file" in fails(
+        "node", "join", *machines.config("a1"), "--token-file", str(machines.folder / "none")
+    )
     path.write_text(path.read_text().replace('role = "learner"', 'role = "voter"\nzone = "b"'))
-    assert "zone" in fails("init", *machines.config("a1"), *endpoints)
-    assert "No such file" in fails("node", "--config", str(machines.folder / "none"))
+    assert "zone" in fails("region", "init", *machines.config("a1"), *endpoints)
+    assert "No such file" in fails("node", "run", "--config", str(machines.folder / "none"))
     path.write_text(path.read_text().replace('zone = "b"\n', ""))
-    assert "twelve decimal digits" in fails("init", *machines.config("a1"), *endpoints, "--account", "1")
-    assert "none" in fails("init", *machines.config("a1"), "--endpoints", str(machines.folder / "none" / "x"))
+    assert "twelve decimal digits" in fails("region", "init", *machines.config("a1"), *endpoints, "--account", "1")
+    assert "none" in fails("region", "init", *machines.config("a1"), "--endpoints", str(machines.folder / "none" / "x"))
     assert not machines.endpoints.exists()
     machines.init("a1")
     machines.start("a1")
     machines.until_serves("a1", "voter")
-    assert "in use" in machines.run("node", *machines.config("a1"), status=75)  # A restart may find it free.
+    assert "in use" in machines.run("node", "run", *machines.config("a1"), status=75)  # A restart may find it free.

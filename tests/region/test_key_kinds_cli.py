@@ -73,23 +73,23 @@ def desk(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pyte
 def test_a_signature_is_that_of_the_file(desk: Desk, spec: str, algorithm: tuple[str, ...], parameters: Any) -> None:
     """However the file was hashed, a library verifies the signature over it, and `verify` rejects other files."""
     key = desk.key(spec, "--usage", "sign")
-    public_key = load_pem_public_key(desk.says("public-key", "--key", key).encode())
+    public_key = load_pem_public_key(desk.says("key", "public-key", "--key", key).encode())
     words = ("--key", key, "--in", "message", *algorithm)
     for content in (b"x", LONG[:4096]) if spec == "ed25519" else (b"", LONG):
         Path("message").write_bytes(content)
-        signature = desk.says("sign", *words)
+        signature = desk.says("data", "sign", *words)
         public_key.verify(base64.b64decode(signature), content, *parameters)
     Path("signature").write_text(signature)
-    assert desk.says("verify", *words, "--signature", "signature").startswith("valid: ")
+    assert desk.says("data", "verify", *words, "--signature", "signature").startswith("valid: ")
     Path("message").write_bytes(content[:-1])
-    assert "is not valid" in desk.ends(1, "verify", *words, "--signature", "signature")
+    assert "is not valid" in desk.ends(1, "data", "verify", *words, "--signature", "signature")
 
 
 def test_verify_tells_not_valid_from_not_checked(desk: Desk) -> None:
     """The exit statuses are 1 and 2. A JSON signature supplies its algorithm, but not its key."""
     key, other = desk.key("rsa_2048", "--usage", "sign"), desk.key("rsa_2048", "--usage", "sign")
-    sign = ("sign", "--key", key, "--in", "message", "--algorithm", "RSASSA_PSS_SHA_512")
-    verify = ("verify", "--in", "message", "--key")
+    sign = ("data", "sign", "--key", key, "--in", "message", "--algorithm", "RSASSA_PSS_SHA_512")
+    verify = ("data", "verify", "--in", "message", "--key")
     Path("answer").write_text(desk.says(*sign, "--json", "--out", "bytes"))
     desk.says(*verify, key, "--signature", "answer")
     desk.ends(1, *verify, other, "--signature", "answer")
@@ -105,16 +105,16 @@ def test_verify_tells_not_valid_from_not_checked(desk: Desk) -> None:
 def test_out_replaces_nothing_unasked_and_leaves_nothing_half(desk: Desk) -> None:
     """It never replaces the input, even with --force. Public output gets the umask's mode."""
     key = desk.key("p256")
-    sign = ("sign", "--key", key, "--in", "message", "--out")
+    sign = ("data", "sign", "--key", key, "--in", "message", "--out")
     Path("notes").write_text("notes")
     assert "--force" in desk.ends(1, *sign, "notes")
-    assert "--force" in desk.ends(1, "public-key", "--key", key, "--out", "notes")
+    assert "--force" in desk.ends(1, "key", "public-key", "--key", key, "--out", "notes")
     assert "is the input" in desk.ends(1, *sign, "message", "--force")
-    desk.ends(1, "sign", "--key", "alias/nobody", "--in", "message", "--out", "notes", "--force")
-    desk.ends(1, "sign", "--key", "alias/nobody", "--in", "message", "--out", "new")
+    desk.ends(1, "data", "sign", "--key", "alias/nobody", "--in", "message", "--out", "notes", "--force")
+    desk.ends(1, "data", "sign", "--key", "alias/nobody", "--in", "message", "--out", "new")
     assert {path.name: path.read_text() for path in Path().iterdir()} == {"message": "release 1.0", "notes": "notes"}
     desk.says(*sign, "notes", "--force")
-    desk.says("public-key", "--key", key, "--der", "--out", "der")
+    desk.says("key", "public-key", "--key", key, "--der", "--out", "der")
     public_key = load_der_public_key(Path("der").read_bytes())
     public_key.verify(Path("notes").read_bytes(), b"release 1.0", ec.ECDSA(hashes.SHA256()))
     assert Path("der").stat().st_mode == Path("message").stat().st_mode
@@ -130,7 +130,7 @@ def test_an_alias_that_moves_while_ml_dsa_hashes(desk: Desk, monkeypatch: pytest
         return hash_file(*arguments)
 
     monkeypatch.setattr(signature_inputs, "message_to_sign", move_and_hash)
-    assert "was moved" in desk.ends(1, "sign", "--key", "alias/moving", "--in", "message")
+    assert "was moved" in desk.ends(1, "data", "sign", "--key", "alias/moving", "--in", "message")
 
 
 def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
@@ -139,14 +139,14 @@ def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
     Path("long").write_bytes(LONG[:4097])
     Path("empty").touch()
     for words, cause in (
-        (f"sign --key {edwards} --in long", "Ed25519 takes 1 to 4,096 bytes, and the input is longer"),
-        (f"sign --key {edwards} --in empty", "is empty"),
-        (f"sign --key {edwards} --in message --algorithm ml_dsa_shake_256", "which supports ED25519_SHA_512"),
-        (f"sign --key {agreeing} --in message", "for KEY_AGREEMENT, not for signatures"),
-        (f"sign --key {for_macs} --in message", "has no public key"),
-        (f"mac --key {for_macs} --in long", "HMAC takes 1 to 4,096 bytes"),
-        (f"mac --key {edwards} --in message", "not for MACs"),
-        (f"encrypt --key {edwards} --in message", "key usage is SIGN_VERIFY"),
+        (f"data sign --key {edwards} --in long", "Ed25519 takes 1 to 4,096 bytes, and the input is longer"),
+        (f"data sign --key {edwards} --in empty", "is empty"),
+        (f"data sign --key {edwards} --in message --algorithm ml_dsa_shake_256", "which supports ED25519_SHA_512"),
+        (f"data sign --key {agreeing} --in message", "for KEY_AGREEMENT, not for signatures"),
+        (f"data sign --key {for_macs} --in message", "has no public key"),
+        (f"data mac --key {for_macs} --in long", "HMAC takes 1 to 4,096 bytes"),
+        (f"data mac --key {edwards} --in message", "not for MACs"),
+        (f"data encrypt --key {edwards} --in message", "key usage is SIGN_VERIFY"),
         (f"key import {edwards} message", "--origin external"),
         (f"key delete-material {edwards}", "origin is AWS_KMS"),
     ):
@@ -163,9 +163,9 @@ def test_the_right_to_use_a_key_is_enough(desk: Desk) -> None:
     desk.says("iam", "policy", "put", "use", "--document", "policy", "--user", "builder")
     builder = ("--endpoints", "builder.json")
     for command, key, algorithm in (("sign", signing, "ECDSA_SHA_256"), ("mac", for_macs, "HMAC_SHA_256")):
-        assert "--algorithm" in desk.ends(1, command, "--key", key, "--in", "message", *builder)
-        desk.says(command, "--key", key, "--in", "message", "--algorithm", algorithm, *builder)
-    desk.says("encrypt", "--key", for_rsa, "--in", "message", *builder)
+        assert "--algorithm" in desk.ends(1, "data", command, "--key", key, "--in", "message", *builder)
+        desk.says("data", command, "--key", key, "--in", "message", "--algorithm", algorithm, *builder)
+    desk.says("data", "encrypt", "--key", for_rsa, "--in", "message", *builder)
     assert "(AccessDeniedException)" in desk.says("key", "list", "--long", *builder)
 
 
@@ -173,21 +173,23 @@ def test_rsa_encryption(desk: Desk) -> None:
     """Works with the default or a named algorithm, and with `re-encrypt` to a symmetric key and back."""
     key, symmetric = desk.key("rsa_2048", "--usage", "encrypt"), desk.says("key", "create")
     sealed = Path("sealed")
-    sealed.write_text(desk.says("encrypt", "--key", key, "--in", "message", "--algorithm", "rsaes_oaep_sha_1"))
-    assert "--algorithm" in desk.ends(1, "decrypt", "--key", key, "--in", "sealed")
-    assert desk.says("decrypt", "--key", key, "--in", "sealed", "--algorithm", "rsaes_oaep_sha_1") == "release 1.0"
-    sealed.write_text(desk.says("encrypt", "--key", key, "--in", "message"))
-    assert "--key" in desk.ends(1, "decrypt", "--in", "sealed")
-    again = ("re-encrypt", "--in", "sealed", "--context", "a=1", "--key")
+    sealed.write_text(desk.says("data", "encrypt", "--key", key, "--in", "message", "--algorithm", "rsaes_oaep_sha_1"))
+    assert "--algorithm" in desk.ends(1, "data", "decrypt", "--key", key, "--in", "sealed")
+    assert (
+        desk.says("data", "decrypt", "--key", key, "--in", "sealed", "--algorithm", "rsaes_oaep_sha_1") == "release 1.0"
+    )
+    sealed.write_text(desk.says("data", "encrypt", "--key", key, "--in", "message"))
+    assert "--key" in desk.ends(1, "data", "decrypt", "--in", "sealed")
+    again = ("data", "re-encrypt", "--in", "sealed", "--context", "a=1", "--key")
     assert "EncryptionContext" in desk.ends(1, *again, key, "--source-key", key)
     sealed.write_text(desk.says(*again, symmetric, "--source-key", key))
-    assert desk.says("decrypt", "--in", "sealed", "--context", "a=1") == "release 1.0"
+    assert desk.says("data", "decrypt", "--in", "sealed", "--context", "a=1") == "release 1.0"
     sealed.write_text(desk.says(*again, key))
-    assert desk.says("decrypt", "--key", key, "--in", "sealed") == "release 1.0"
+    assert desk.says("data", "decrypt", "--key", key, "--in", "sealed") == "release 1.0"
     Path("long").write_bytes(bytes(191))
-    assert "190 bytes" in desk.ends(1, "encrypt", "--key", key, "--in", "long")
-    assert "EncryptionContext" in desk.ends(1, "encrypt", "--key", key, "--in", "message", "--context", "a=1")
-    assert "can't encrypt files" in desk.ends(1, "encrypt-file", "--key", key, "message", "out")
+    assert "190 bytes" in desk.ends(1, "data", "encrypt", "--key", key, "--in", "long")
+    assert "EncryptionContext" in desk.ends(1, "data", "encrypt", "--key", key, "--in", "message", "--context", "a=1")
+    assert "can't encrypt files" in desk.ends(1, "data", "encrypt-file", "--key", key, "message", "out")
 
 
 def test_a_repeated_import_does_not_drop_the_expiry_of_pending_material(desk: Desk) -> None:
@@ -203,7 +205,7 @@ def test_an_imported_secrets_life(desk: Desk) -> None:
     """A secret is imported with an expiry, used and deleted, and only the same material restores it."""
     key, secret = desk.key("hmac_256", "--origin", "external", "--alias", "alias/imported"), os.urandom(32)
     bring = ("key", "import", "alias/imported", "secret", "--wrapping-key-spec", "rsa_2048")
-    mac = ("mac", "--key", key, "--in", "message")
+    mac = ("data", "mac", "--key", key, "--in", "message")
     Path("secret").write_text(f"{secret.hex()}\n")
     assert "--encoding" in desk.ends(1, *bring)
     expiry = desk.says(*bring, "--encoding", "hex", "--expires", "365d").partition("expires at ")[2]
@@ -232,7 +234,7 @@ def test_an_imported_rsa_key_signs(desk: Desk) -> None:
     key, own = desk.key("rsa_2048", "--usage", "sign", "--origin", "external"), material_of("RSA_2048")
     Path("own").write_bytes(own)
     desk.says("key", "import", key, "own", "--wrapping-key-spec", "rsa_2048")
-    signature = base64.b64decode(desk.says("sign", "--key", key, "--in", "message"))
+    signature = base64.b64decode(desk.says("data", "sign", "--key", key, "--in", "message"))
     load_der_private_key(own, None).public_key().verify(signature, b"release 1.0", PSS, hashes.SHA256())
 
 

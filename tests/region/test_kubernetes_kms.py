@@ -1,4 +1,4 @@
-"""`keycluster kubernetes-kms` with a real region and a gRPC client. tests/integrations/ uses the real API server."""
+"""`keycluster kubernetes run-plugin` with a real region and a gRPC client. tests/integrations/ has the API server."""
 
 import json
 import signal
@@ -69,7 +69,16 @@ def test_probes_follow_the_key_and_a_removed_socket_returns(cli):
     arguments = *user(cli, "probed"), "--probe-port", str(port)
     with kms_plugin(*arguments) as plugin:
         wait_for(lambda: status("/ready") == 200)
-        second = [sys.executable, "-m", "keycluster", "kubernetes-kms", *arguments, "--socket", f"{plugin.socket}2"]
+        second = [
+            sys.executable,
+            "-m",
+            "keycluster",
+            "kubernetes",
+            "run-plugin",
+            *arguments,
+            "--socket",
+            f"{plugin.socket}2",
+        ]
         done = subprocess.run(second, capture_output=True, text=True, timeout=60, check=False)
         assert (done.returncode, "--probe-port: can't listen" in done.stderr) == (1, True)
         cli.ok("key disable alias/probed")
@@ -124,7 +133,7 @@ def test_the_plugin_starts_without_a_region_and_says_why_calls_fail(region, tmp_
 
 def test_without_the_extra_the_command_says_how_to_install_it():
     program = "import sys; sys.modules['h2'] = None; from keycluster.__main__ import main; sys.exit(main())"
-    command = [sys.executable, "-c", program, "kubernetes-kms", "--key", "k", "--socket", "s"]
+    command = [sys.executable, "-c", program, "kubernetes", "run-plugin", "--key", "k", "--socket", "s"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)
     assert "pip install '.[kubernetes]'" in done.stderr

@@ -167,5 +167,5 @@ def test_a_stopping_node_is_not_ready_but_serves_and_then_closes_its_connections
     with pytest.raises(ConnectionRefusedError):
         node.connect()
     assert run.process.wait(timeout=30) == 0
-    refused = node.region.command("ready", "--config", str(config_file(node.region, node.name)))
+    refused = node.region.command("node", "ready", "--config", str(config_file(node.region, node.name)))
     assert (refused.returncode, "Connection refused" in refused.stderr) == (1, True)

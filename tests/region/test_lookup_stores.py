@@ -53,14 +53,16 @@ def test_a_node_with_its_own_files_says_so(tmp_path):
     machines = Machines(tmp_path)
     try:
         machines.configure("a1", az="room")
-        machines.run("init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+        machines.run(
+            "region", "init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares"
+        )
         machines.start("a1")
         machines.until_serves("a1", "voter")
         with SyncKeyClient.from_endpoints(machines.endpoints, timeout=SECONDS_MAX) as client:
             assert not client.lookup_events().own_files_only
             machines.configure("b1", az="room", role="learner")
-            token = machines.run("token", "--az", "room", "--role", "learner")
-            machines.run("join", *machines.config("b1"), given=token.encode())
+            token = machines.run("node", "create-token", "--az", "room", "--node-role", "learner")
+            machines.run("node", "join", *machines.config("b1"), given=token.encode())
             machines.start("b1")
             machines.list_node("b1")
             machines.until_serves("b1", "learner")

@@ -26,7 +26,7 @@ async def until_ended(region: DevRegion, name: str) -> None:
 async def remove_and_watch(region: DevRegion, load: SteadyLoad, name: str) -> str:
     """Removes the node, and checks that it exits and can't come back. Returns the output."""
     await load.until_more_writes()
-    removed = await trio.to_thread.run_sync(region.operate, "remove", name)
+    removed = await trio.to_thread.run_sync(region.operate, "node", "remove", name)
     assert removed.returncode == 0, removed.stderr
     await until_ended(region, name)
     said = (region.node_folder(name) / "node.log").read_text().splitlines()[-1]

@@ -74,8 +74,8 @@ async def test_nodes_tell_what_they_did_but_not_for_whom(region: DevRegion) -> N
 
 
 async def test_a_steady_rate_shows_latencies(region: DevRegion) -> None:
-    """`keycluster bench --rate` makes all calls that it should, and leaves no key that can be used."""
-    done = region.operate("bench", "--rate", "50", "--seconds", "2", "--json")
+    """`keycluster test bench --rate` makes all calls that it should, and leaves no key that can be used."""
+    done = region.operate("test", "bench", "--rate", "50", "--seconds", "2", "--json")
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert (result["answered"], result["failed"]) == (100, {})
@@ -135,5 +135,5 @@ def test_only_the_custody_alert_is_active_once_a_new_region_is_backed_up(region:
         options = ("--endpoints", str(region.endpoints_file), "--shares-to", str(tmp_path / "shares"))
         assert region.command("recovery-key", "create", *options).returncode == 0
         until_active("KeyclusterNoBackup")
-        assert region.operate("backup", str(tmp_path / "backup")).returncode == 0
+        assert region.operate("backup", "create", str(tmp_path / "backup")).returncode == 0
         until_active()

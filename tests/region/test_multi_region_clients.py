@@ -62,7 +62,7 @@ def test_messages_are_read_in_the_other_region_also_while_the_first_is_unreachab
             (tmp_path / "down.json").write_text(json.dumps(content))
             options = "--endpoints", str(tmp_path / "down.json"), "--fallback-endpoints", str(dev.endpoints_file)
             for seconds in ("2", "10", "30"):  # The timeout also applies to the other region, which may be slow.
-                done = dev.command("decrypt-file", *files, *options, "--region", EAST, "--timeout", seconds)
+                done = dev.command("data", "decrypt-file", *files, *options, "--region", EAST, "--timeout", seconds)
                 if done.returncode == 0:
                     break
         assert done.returncode == 0, done.stderr

@@ -94,7 +94,7 @@ async def run(recording: Recording, *words: object) -> None:
 
 
 async def found(machine: Machine, recording: Recording) -> None:
-    await run(recording, "init", "--config", machine.config_file, "--endpoints", machine.endpoints)
+    await run(recording, "region", "init", "--config", machine.config_file, "--endpoints", machine.endpoints)
     recording.promise("founded")
 
 
@@ -149,7 +149,7 @@ async def test_joining_a_region_survives_power_cuts(memory: Path, tmp_path: Path
     token = region.issue_token(role=machine.config.role, az=machine.config.az)
     async with region.native_port() as address:
         (tmp_path / "token").write_text(format_join_token(replace(token, addresses=(address,))))
-        await run(recording, "join", "--config", machine.config_file, "--token-file", tmp_path / "token")
+        await run(recording, "node", "join", "--config", machine.config_file, "--token-file", tmp_path / "token")
     recording.promise("joined")
 
     async def check(promised):
@@ -193,7 +193,7 @@ async def test_recovering_a_region_survives_power_cuts(memory: Path, tmp_path: P
         move_others_away(stores, node)
         before = look_at_survivor(node, stores)
     recording = Recording(disk.data, record=tmp_path / "record")
-    await run(recording, "recover", "--config", region.config(name), "--yes")
+    await run(recording, "region", "recover", "--config", region.config(name), "--yes")
     recording.promise("recovered")
     seen = set()
 

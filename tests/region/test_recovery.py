@@ -1,4 +1,4 @@
-"""`keycluster recover` and its failure cases, on one machine with each step as a separate process."""
+"""`keycluster region recover` and its failure cases, on one machine with each step as a separate process."""
 
 import json
 import os
@@ -40,7 +40,12 @@ def grow(machines: Machines, name: str) -> None:
     """Returns once the new node votes."""
     room = f"room-{name[0]}"
     machines.configure(name, az=room)
-    machines.run("join", *machines.config(name), given=machines.run("token", "--az", room).encode() + b"\n")
+    machines.run(
+        "node",
+        "join",
+        *machines.config(name),
+        given=machines.run("node", "create-token", "--az", room).encode() + b"\n",
+    )
     machines.start(name)
     machines.list_node(name)
     machines.until_serves(name, "voter")
@@ -77,10 +82,10 @@ async def test_one_of_three_goes_on_with_every_acknowledged_key(machines: Machin
         for name in ("b1", "c1"):
             lost = lose(machines, name)
         machines.stop("a1")
-        refused = machines.run("recover", *machines.config("a1"), status=1)
+        refused = machines.run("region", "recover", *machines.config("a1"), status=1)
         assert "nothing was changed" in refused
         began = trio.current_time()
-        report = machines.run("recover", *machines.config("a1"), "--yes")
+        report = machines.run("region", "recover", *machines.config("a1"), "--yes")
         assert "is forgotten   b1, voter in room-b" in report
         assert "known missing  nothing" in report
         assert "the archive    not checked: this node has no [archive] setting" in report
@@ -112,7 +117,7 @@ async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) 
     for name in ("a1", "b1"):
         machines.stop(name)
     for name in ("a1", "b1"):
-        machines.run("recover", *machines.config(name), "--yes")
+        machines.run("region", "recover", *machines.config(name), "--yes")
     for name in ("a1", "b1"):
         machines.start(name)
     machines.until(lambda nodes: all("two regions" in str(nodes[name]["warnings"]) for name in ("a1", "b1")))
@@ -134,7 +139,7 @@ def test_the_operator_is_asked_on_a_terminal(machines: Machines) -> None:
     machines.stop("a1")
     assert answer(machines, b"no\n") == 1
     done = subprocess.run(
-        [sys.executable, "-m", "keycluster", "recover", *machines.config("a1"), "--json"],
+        [sys.executable, "-m", "keycluster", "region", "recover", *machines.config("a1"), "--json"],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         timeout=WAIT_S_MAX,
@@ -153,7 +158,7 @@ def answer(machines: Machines, text: bytes) -> int:
     ours, theirs = pty.openpty()
     try:
         process = subprocess.Popen(
-            [sys.executable, "-m", "keycluster", "recover", *machines.config("a1")],
+            [sys.executable, "-m", "keycluster", "region", "recover", *machines.config("a1")],
             stdin=theirs,
             stdout=theirs,
             stderr=theirs,

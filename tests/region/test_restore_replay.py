@@ -1,4 +1,4 @@
-"""`keycluster confirm-restore --trail --replay` after a real backup and restore, each step a process of its own."""
+"""`keycluster region confirm-restore --trail --replay` after a real backup and restore, each step its own process."""
 
 import gzip
 import json
@@ -22,7 +22,7 @@ from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Sce
 from tests.support.region.machines import WAIT_S_MAX, Machines
 
 SHARES = [word for number in (1, 2, 3) for word in ("--shares-file", f"shares/share-{number}.txt")]
-CONFIRM = ("confirm-restore", "--trail", "trail")
+CONFIRM = ("region", "confirm-restore", "--trail", "trail")
 
 REVOKED = {
     *(("root", key) for key in ("disabled", "doomed", "imported", "alias/moved", "alias/deleted")),
@@ -84,7 +84,7 @@ def configure(machines, name, **options):
 def restore(machines, backup, name):
     configure(machines, name)
     machines.endpoints = machines.folder / f"{name}.json"
-    machines.run("restore", backup, *machines.config(name), "--endpoints", str(machines.endpoints), *SHARES)
+    machines.run("region", "restore", backup, *machines.config(name), "--endpoints", str(machines.endpoints), *SHARES)
     machines.start(name)
     machines.until_serves(name, "voter")
 
@@ -104,25 +104,27 @@ def until_signed(machines, node):
         files = {name for name in files if name.encode() not in digests}
 
 
-@pytest.mark.timeout(300)  # Many commands, each in a process of its own.
+@pytest.mark.timeout(300)  # Many commands, each in its own process.
 def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> None:
     """The old region comes from a restore itself: only there can ReplayRevocation be one of its writes."""
     configure(machines, "a")
-    machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.run(
+        "region", "init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares"
+    )
     machines.start("a")
     machines.until_serves("a", "voter")
     assert "no restore that waits" in machines.run(*CONFIRM, status=1)
-    machines.run("backup", "first.backup")
+    machines.run("backup", "create", "first.backup")
     machines.kill("a")
     restore(machines, "first.backup", "b")
 
     scene = Scene(machines.endpoints)
     trio.run(scene.set_up)
     at_backup = trio.run(lambda: scene.access(with_tokens=False))  # Tokens don't work before a confirmation.
-    machines.run("backup", "region.backup")
+    machines.run("backup", "create", "region.backup")
     configure(machines, "c", role="learner")
-    token = machines.run("token", "--az", "room-a", "--role", "learner")
-    machines.run("join", *machines.config("c"), given=token.encode() + b"\n")
+    token = machines.run("node", "create-token", "--az", "room-a", "--node-role", "learner")
+    machines.run("node", "join", *machines.config("c"), given=token.encode() + b"\n")
     trio.run(scene.write_everything)
     at_loss = trio.run(scene.access)
     assert at_backup - at_loss >= REVOKED
@@ -151,7 +153,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert tokens == {(KEPT_URL, "good")}
     assert after - tokens == at_backup & at_loss
     trio.run(check_keys, scene)
-    [member] = json.loads(machines.run("organisation", "list", "--json"))["Accounts"]
+    [member] = json.loads(machines.run("account", "organisation", "list", "--json"))["Accounts"]
     assert (member["Account"], member["OrganisationId"], member["Path"]) == (ACCOUNT, "o-joined", "r-ab12")
     [link] = json.loads(machines.run("region", "link", "list", "--json"))["Links"]
     assert (link["PeerRegion"], link["Accounts"]) == ("kept", [ACCOUNT])
@@ -176,7 +178,7 @@ def check_that_only_signed_records_count(machines, writes):
     [event] = [write["EventId"] for write in writes if write["Operation"] == "ScheduleKeyDeletion"]
 
     def review(*options):
-        listed = json.loads(machines.run("confirm-restore", "--trail", "copy", "--json", *options))
+        listed = json.loads(machines.run("region", "confirm-restore", "--trail", "copy", "--json", *options))
         return {write["EventId"]: write["Status"] for write in listed["Writes"]}, listed["NotTrusted"]
 
     assert review("--ignore", event)[0][event] == "ignored"
@@ -192,7 +194,7 @@ def check_that_only_signed_records_count(machines, writes):
     for digests in copy.glob("*/*/CloudTrail-Digest"):
         shutil.rmtree(digests)
     assert review("--accept-unsigned")[0][event] == "to replay"
-    refusal = machines.run("confirm-restore", "--trail", "copy", "--replay", "--yes", status=1)
+    refusal = machines.run("region", "confirm-restore", "--trail", "copy", "--replay", "--yes", status=1)
     assert "not confirmed: unsigned records would change the region" in refusal
     assert review()[0][event] == "unsigned"
 
@@ -262,13 +264,15 @@ class NameHistory:
 @pytest.mark.nightly
 def test_one_replay_follows_any_history_of_names_and_reports_an_orphaned_key(machines: Machines) -> None:
     configure(machines, "a")
-    machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.run(
+        "region", "init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares"
+    )
     machines.start("a")
     machines.until_serves("a", "voter")
     with SyncKeyClient.from_endpoints(machines.endpoints) as client:
         histories = [NameHistory(client, seed) for seed in range(20)]
         orphan = client.create_key().key_metadata.key_id
-        machines.run("backup", "region.backup")
+        machines.run("backup", "create", "region.backup")
         handover = policy(allow("kms:*", client.iam.create_user(user_name="lost").user.arn))
         client.put_key_policy(key_id=orphan, policy=handover, bypass_policy_lockout_safety_check=True)
         for history in histories * 10:
@@ -292,7 +296,9 @@ def test_the_trail_of_an_idle_region_confirms_its_archive(machines: Machines) ->
     configure(machines, "a")
     with (machines.folder / "a" / "node.toml").open("a") as file:
         file.write('[archive]\nobjects = "../archive"\n')
-    machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.run(
+        "region", "init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares"
+    )
     machines.start("a")
     machines.until_serves("a", "voter")
     time.sleep(MARGIN.total_seconds() + 70)  # Files are dated by the minute.
@@ -300,5 +306,5 @@ def test_the_trail_of_an_idle_region_confirms_its_archive(machines: Machines) ->
     restore(machines, "archive", "b")
     assert json.loads(machines.run(*CONFIRM, "--json"))["NotTrusted"] == []
     (machines.folder / "other" / "AWSLogs").mkdir(parents=True)
-    [problem] = json.loads(machines.run("confirm-restore", "--trail", "other", "--json"))["NotTrusted"]
+    [problem] = json.loads(machines.run("region", "confirm-restore", "--trail", "other", "--json"))["NotTrusted"]
     assert "no digest of the day before" in problem

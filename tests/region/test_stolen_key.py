@@ -30,8 +30,8 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         region.start("a1")
         region.until_serves("a1", "voter")
         for name in NODES[1:]:
-            token = region.run("token", "--az", f"room-{name[0]}")
-            region.run("join", *region.config(name), given=token.encode())
+            token = region.run("node", "create-token", "--az", f"room-{name[0]}")
+            region.run("node", "join", *region.config(name), given=token.encode())
             region.start(name)
             region.list_node(name)
         for name in NODES:

@@ -37,15 +37,17 @@ def configure(machines: Machines, name: str, audit: str, **more: Any) -> None:
 
 def found(machines: Machines, audit: str) -> None:
     configure(machines, "a1", audit)
-    machines.run("init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.run(
+        "region", "init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares"
+    )
     machines.start("a1")
     machines.until_serves("a1", "voter")
 
 
 def join(machines: Machines, name: str, audit: str, **more: Any) -> None:
     configure(machines, name, audit, role="learner", **more)
-    token = machines.run("token", "--az", "room", "--role", "learner")
-    machines.run("join", *machines.config(name), given=token.encode())
+    token = machines.run("node", "create-token", "--az", "room", "--node-role", "learner")
+    machines.run("node", "join", *machines.config(name), given=token.encode())
     machines.start(name)
     machines.list_node(name)
     machines.until_serves(name, "learner")
@@ -68,7 +70,7 @@ def remove_at_terminal(machines: Machines, name: str, typed: bytes) -> subproces
     ours, theirs = pty.openpty()
     try:
         os.write(ours, typed)
-        return command(machines, "remove", name, stdin=theirs)
+        return command(machines, "node", "remove", name, stdin=theirs)
     finally:
         os.close(ours)
         os.close(theirs)
@@ -86,14 +88,14 @@ def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
     wait_for(lambda: any('"b1"' in one.read_text() for one in blocker.glob(f"{NODE_LISTS}*.json")))
     blocker.rename(blocker.with_name("moved"))
     blocker.write_bytes(b"a file where the directory should be")
-    refused = command(machines, "remove", "b1")
+    refused = command(machines, "node", "remove", "b1")
     assert refused.returncode == 1
     assert "audit records of b1 would be lost: " in refused.stderr
     assert "Not a directory" in refused.stderr
     machines.kill("b1")
     declined = remove_at_terminal(machines, "b1", b"no\n")
     assert (declined.returncode, "Remove b1 anyway?" in declined.stderr) == (1, True)
-    removed = command(machines, "remove", "b1")
+    removed = command(machines, "node", "remove", "b1")
     assert (removed.returncode, "b1 is down" in removed.stderr) == (0, True), removed.stderr
     wait_for(lambda: bool(verified(machines, "a1").get("lost")))
     assert verified(machines, "a1")["verdict"] == "incomplete"
@@ -118,7 +120,7 @@ def test_trail_verifies_after_a_confirmed_restore(machines: Machines) -> None:
     """The backup is older than the first digest, and still has its key."""
     audit = f'objects = "../trail"\n{OFTEN}'
     found(machines, audit)
-    machines.run("backup", "region.backup")
+    machines.run("backup", "create", "region.backup")
     machines.run("key", "create")
     wait_for(lambda: verified(machines, "trail")["digests"] > 0)
     (machines.folder / "head.json").write_text(machines.run("audit", "head"))
@@ -127,11 +129,13 @@ def test_trail_verifies_after_a_confirmed_restore(machines: Machines) -> None:
     configure(machines, "b1", audit)
     machines.endpoints = machines.folder / "restored.json"
     shares = [word for number in (1, 2, 3) for word in ("--shares-file", f"shares/share-{number}.txt")]
-    machines.run("restore", "region.backup", *machines.config("b1"), "--endpoints", str(machines.endpoints), *shares)
+    machines.run(
+        "region", "restore", "region.backup", *machines.config("b1"), "--endpoints", str(machines.endpoints), *shares
+    )
     machines.start("b1")
     machines.until_serves("b1", "voter")
     wait_for(lambda: not verified(machines, "trail", "--head", "head.json")["sound"])
-    machines.run("confirm-restore", "--without-trail")
+    machines.run("region", "confirm-restore", "--without-trail")
     wait_for(lambda: verified(machines, "trail", "--head", "head.json")["sound"])
     assert "restored: on-prem-1 at " in machines.run("audit", "verify", "trail", "--head", "head.json")
     assert verified(machines, "trail")["restores"][0]["forks"]

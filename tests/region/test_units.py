@@ -45,7 +45,7 @@ def test_a_busy_port_is_a_transient_fault(machines: Machines) -> None:
     machines.init("a1")
     host, port = tomllib.loads((machines.folder / "a1/node.toml").read_text())["native"]["listen"].split(":")
     with socket.create_server((host, int(port))):
-        assert "already in use" in machines.run("node", *machines.config("a1"), status=75)
+        assert "already in use" in machines.run("node", "run", *machines.config("a1"), status=75)
 
 
 @pytest.mark.cold_start

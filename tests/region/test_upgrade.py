@@ -129,7 +129,7 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
 
     for name, token in (("d1", early_token), ("e1", region.token(Release.TODAYS, "e1"))):
         region.configure(name)
-        refused = region.run(released, "join", *region.config(name), given=token)
+        refused = region.run(released, "node", "join", *region.config(name), given=token)
         assert refused.returncode == 1
         assert "version" in refused.stderr
         assert len(refused.stderr.splitlines()) == 1
@@ -237,7 +237,7 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
         await restart_all(released, None)
         await run(released, "iam whoami --endpoints session.json")
         assert "alias/held" in await run(released, "key list")
-        await run(released, "backup verify held.backup --open --shares-file shares/share-1.txt")
+        await run(released, "backup verify held.backup --decrypt --shares-file shares/share-1.txt")
 
         await restart_all(Release.TODAYS, held)
         (region.folder / "head").write_text(await run(released, "audit head"))

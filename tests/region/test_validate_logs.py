@@ -39,8 +39,8 @@ def found_region(machines: Machines, objects: str = "") -> None:
     machines.start("a1")
     machines.until_serves("a1", "voter")
     for name in NODES[1:]:
-        token = machines.run("token", "--az", f"room-{name[0]}")
-        machines.run("join", *machines.config(name), given=token.encode())
+        token = machines.run("node", "create-token", "--az", f"room-{name[0]}")
+        machines.run("node", "join", *machines.config(name), given=token.encode())
         machines.start(name)
         machines.list_node(name)
         machines.until_serves(name, "voter")

@@ -106,7 +106,7 @@ class Filling:
         plain, encrypted = (self.file.with_name(name) for name in ("plain", "encrypted"))
         plain.write_bytes(b"a file\n" * 100)
         options = ("--endpoints", self.file, "--key", key_id, "--context", "order=17")
-        command = (sys.executable, "-m", "keycluster", "encrypt-file", *options, plain, encrypted)
+        command = (sys.executable, "-m", "keycluster", "data", "encrypt-file", *options, plain, encrypted)
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         return plain.read_bytes(), encrypted.read_bytes()
 

@@ -1,4 +1,4 @@
-"""`keycluster` on a machine whose clock is ahead or behind: `python later.py DAYS node --config …`.
+"""`keycluster` on a machine whose clock is ahead or behind: `python later.py DAYS node run --config …`.
 
 TLS reads the machine's clock by itself, and stored certificates expire after ten years. So it ignores their dates here.
 """

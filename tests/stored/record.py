@@ -2,7 +2,7 @@
 
     python -m tests.stored.record
 
-It runs the released version (`tests/support/released.py`) as users do: `init`, `node`, `token`, `join`. The scripts
+It runs the released version (`tests/support/released.py`) as users do, through its command line. The scripts
 `fill*.py` use the region through the release's own client. Then the nodes are stopped, and their data is packed
 with their configurations and seals, which protect only this test data (`tests/support/stored/stored_region.py`).
 
@@ -148,30 +148,34 @@ class Recording(StoredRegion):
         if not self.config(machine.name).exists():
             machine.configure(self.folder)
         config = ("--config", self.config(machine.name))
-        self.run(*KEYCLUSTER, "init", *config, "--account", ACCOUNT, *self._access, for_node=machine.name)
+        self.run(*KEYCLUSTER, "region", "init", *config, "--account", ACCOUNT, *self._access, for_node=machine.name)
         self.start(machine.name, program=program)
         trio.run(self.serve)
 
     def admit(self, machine: Machine) -> None:
-        """Runs `token`, `join` and `node`, and adds the new node to the endpoints file."""
+        """Runs `node create-token`, `node join` and `node run`, and adds the new node to the endpoints file."""
         machine.configure(self.folder)
         token = self.folder / "token"
-        token.write_text(self.run(*KEYCLUSTER, "token", *self._access, "--az", machine.az, "--role", machine.role))
+        token.write_text(
+            self.run(
+                *KEYCLUSTER, "node", "create-token", *self._access, "--az", machine.az, "--node-role", machine.role
+            )
+        )
         config = ("--config", self.config(machine.name))
-        self.run(*KEYCLUSTER, "join", *config, "--token-file", token, for_node=machine.name)
+        self.run(*KEYCLUSTER, "node", "join", *config, "--token-file", token, for_node=machine.name)
         self.start(machine.name)
         self._list([*self._listed(), machine.endpoint])
         trio.run(self.serve)
 
     def remove(self, machine: Machine) -> None:
         """Returns once the node is out of the region."""
-        self.run(*KEYCLUSTER, "remove", *self._access, machine.name)
+        self.run(*KEYCLUSTER, "node", "remove", *self._access, machine.name)
         self.end(machine.name)
         self._list([node for node in self._listed() if node["id"] != machine.name])
 
     def lead(self, machine: Machine) -> None:
         """Transfers leadership, so that the log has several terms."""
-        self.run(*KEYCLUSTER, "transfer", *self._access, machine.name)
+        self.run(*KEYCLUSTER, "region", "transfer-leader", *self._access, machine.name)
 
     def fill(self, removed: Sequence[Machine]) -> None:
         """Stores the user data, and writes the manifest."""
@@ -194,7 +198,7 @@ class Recording(StoredRegion):
             if number == 0:
                 (self.folder / "cluster.json").write_text(printed)
             self.start_hsm(config)
-        self.run(*KEYCLUSTER, "hsm", "kmip-client", "payments/db1", *OFFICER, "--out", folder / "client")
+        self.run(*KEYCLUSTER, "hsm", "kmip-cert", "issue", "payments/db1", *OFFICER, "--out", folder / "client")
 
     def fill_features(self) -> None:
         kmip = load_hsm_config(self.hsm_configs[0]).kmip.advertised
@@ -242,7 +246,7 @@ class Recording(StoredRegion):
         self.operate("recovery-key", "create", "--shares", "2/3", "--shares-to", SHARES, *options)
 
     def back_up(self) -> None:
-        self.run(*KEYCLUSTER, "backup", *self._access, BACKUP)
+        self.run(*KEYCLUSTER, "backup", "create", *self._access, BACKUP)
 
     def note_head(self) -> None:
         """Saves the trail's head, and checks that the release itself verifies the trail."""

@@ -1,6 +1,6 @@
-"""Prints a release's commands, flags and documented imports, for test_stored_interface.py.
+"""Prints the commands and flags in a release's help, and its documented imports.
 
-Run it with that release's Python: `python record_interface.py CHECKOUT > interface-VERSION.json`.
+Run it with that release's Python: `python record_interface.py CHECKOUT > interface.json`.
 """
 
 import argparse
@@ -57,9 +57,11 @@ def commands(root, parser):
             return
     shortest = command_line(parser)
     defaults = parsed(root, shortest)
-    actions = [action for action in parser._actions if action.dest != "help"]
+    actions = [action for action in parser._actions if action.dest != "help" and action.help != argparse.SUPPRESS]
+    hidden = {action.dest for action in parser._actions} - {action.dest for action in actions}
     lines = [command_line(parser, action, flag) for action in actions for flag in action.option_strings or [None]]
-    yield shortest, defaults, {line: dict(sorted(parsed(root, line).items() - defaults.items())) for line in lines}
+    changes = {line: dict(sorted(parsed(root, line).items() - defaults.items())) for line in lines}
+    yield shortest, {name: value for name, value in defaults.items() if name not in hidden}, changes
 
 
 def documented_imports(checkout):

@@ -123,7 +123,7 @@ def check_application_keys(region: StoredRegion) -> None:
     region.run(*hsm, "user", "create", "web", "--password-file", "hsm/passphrase", *OFFICER)
     region.run(*hsm, "user", "credentials", "web", "--out", "web.toml", *OFFICER)
     region.run(*hsm, "key", "generate", "tls", "--type", "p-256", *user)
-    request = region.run(*hsm, "key", "csr", "tls", "--subject", "CN=example.com", *user)
+    request = region.run(*hsm, "key", "csr", "tls", "--subject-name", "CN=example.com", *user)
     assert x509.load_pem_x509_csr(request.encode()).is_signature_valid
 
 
@@ -189,14 +189,16 @@ async def test_backup_is_restored(region: StoredRegion) -> None:
     for lost in (region.folder / name / "data", *(region.folder / other for other in others)):
         shutil.rmtree(lost)
     shares = region.shares()
-    region.run(*KEYCLUSTER, "backup", "verify", BACKUP, "--open", *shares)
+    region.run(*KEYCLUSTER, "backup", "verify", BACKUP, "--decrypt", *shares)
     restored = region.folder / "restored.json"
-    region.run(*KEYCLUSTER, "restore", BACKUP, "--config", region.config(name), "--endpoints", restored, *shares)
+    region.run(
+        *KEYCLUSTER, "region", "restore", BACKUP, "--config", region.config(name), "--endpoints", restored, *shares
+    )
     shutil.copy(restored, region.folder / ENDPOINTS)
     shutil.copy(read_endpoints(restored).ca_file, region.endpoints().ca_file)
     region.start()
     await region.serve()
-    region.run(*KEYCLUSTER, "confirm-restore", "--without-trail", "--endpoints", restored)
+    region.run(*KEYCLUSTER, "region", "confirm-restore", "--without-trail", "--endpoints", restored)
     for key in region.manifest.keys:
         access_key = next(found for found in region.manifest.access_keys if found.account == key.account)
         async with KeyClient(region.endpoints(access_key=access_key), timeout=TIMEOUT_S) as client:

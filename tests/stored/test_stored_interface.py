@@ -1,53 +1,70 @@
-"""Every command, flag and documented import of the releases from 0.3.0 on still works."""
+"""The previous release's documented commands, flags and imports still work, and so do installed units."""
 
 import json
 import pkgutil
-import re
 from pathlib import Path
 
 import pytest
 
-from keycluster.cli.parser import all_commands, subcommands
+from keycluster.cli.parser import find_command
 from keycluster.cli.tree import build_parser
+from keycluster.node.main import parse_server_command
 from tests.stored.record_interface import parsed
 
-RELEASED = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("interface-*.json"))}
-assert RELEASED, "recordings that are lost would be tests that are skipped"
-LAST_WITH_ABBREVIATIONS = "interface-0.4.0"
-"""The commands that later releases added have never accepted abbreviated flags."""
+RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text())
+RENAMED_VALUES = {"words"}
+"""The FILE of `backup create` and `backup verify`, which 0.6.0 parses into a list."""
+INSTALLED = {
+    # The systemd units of 0.6.0.
+    "node --config /etc/keycluster/node.toml": "node run",
+    "hsm run --config /etc/keycluster-hsm/hsm.toml": "hsm run",
+    "backup --endpoints /etc/keycluster-backup/backup.json --to s3://backups --keep 14": "backup create",
+    "console --endpoints /etc/keycluster-console/endpoints.json": "console",
+    # Its Helm chart.
+    "kubernetes-init --settings /run/keycluster-config/settings.json --pod p --host h": "kubernetes init-pod",
+    "seal change --config /run/keycluster/node.toml --sync": "seal change",
+    "node --config /run/keycluster/node.toml": "node run",
+    "backup --endpoints=/run/keycluster-backup/endpoints.json --to=/var/lib/keycluster-backup --keep=14": (
+        "backup create"
+    ),
+    "endpoints export /run/keycluster/endpoints.json --endpoints=/run/keycluster-backup/endpoints.json": (
+        "endpoints export"
+    ),
+    "console --endpoints=/run/keycluster/endpoints.json --listen=0.0.0.0:8400 --url=https://example.net "
+    "--tls-certificate=tls.crt --tls-key=tls.key --oidc-issuer=https://example.net --oidc-client-id=c "
+    "--oidc-role=arn:aws:iam::123456789012:role/a": "console",
+    # Its manifest of the KMS plugin, its image and its Compose file.
+    "kubernetes-kms --endpoints=/etc/keycluster-kms/plugin.json --key=alias/kubernetes "
+    "--socket=/var/lib/keycluster-kms/kms.sock": "kubernetes run-plugin",
+    "node run --config /etc/keycluster/node.toml": "node run",
+    "dev --dir=/tmp/region --nodes=1 --listen=0.0.0.0 --port-base=7801 --seed-file=/seed.toml "
+    "--access-key-id=AKIATESTROOTTESTROOT --secret-access-key=not-a-secret-only-for-tests": "dev",
+    # The unit in the HSM guides of 0.2.0 and 0.3.0.
+    "hsm node --config /etc/keycluster/hsm-a.toml": "hsm run",
+}
+"""Maps the command lines that releases have installed on users' machines to the commands that they must run."""
 
 
-@pytest.mark.parametrize("release", RELEASED)
-def test_every_command_and_flag_parses_to_the_same_values(release):
+def test_every_command_and_flag_parses_to_the_same_values():
     """The values include the defaults, the exit status of a failure, and whether the command needs Linux."""
     root = build_parser()
-    assert len(RELEASED[release]["commands"]) > 200
-    for shortest, defaults, changes in RELEASED[release]["commands"]:
+    assert len(RELEASED["commands"]) > 200
+    for shortest, defaults, changes in RELEASED["commands"]:
         for line, changed in {shortest: {}, **changes}.items():
-            expected, values = defaults | changed, parsed(root, line)
+            expected = {name: value for name, value in (defaults | changed).items() if name not in RENAMED_VALUES}
+            values = parsed(root, line)
             assert {name: values.get(name) for name in expected} == expected, line
 
 
-def test_abbreviated_flags_are_still_unambiguous_and_new_commands_have_none():
-    """A release also has the flags of earlier ones, even if its help and its recording don't list them."""
-    root, released_flags = build_parser(), {}
-    recorded = [(release, *command) for release, interface in RELEASED.items() for command in interface["commands"]]
-    for release, shortest, _, changes in recorded:
-        command = root
-        for word in root._normalised(shortest.split())[0]:
-            command = subcommands(command).get(word, command)
-        if command not in released_flags and release > LAST_WITH_ABBREVIATIONS:
-            continue
-        flags = released_flags.setdefault(command, {"--help"})
-        flags.update(re.findall(r"(?<!\S)--[\w-]+", " ".join([shortest, *changes])))
-        for prefix in {flag[:end] for flag in flags for end in range(3, len(flag))}:
-            meant = [command._option_string_actions[flag] for flag in flags if flag.startswith(prefix)]
-            if len(meant) == 1:
-                assert [match[0] for match in command._get_option_tuples(prefix)] == meant, (shortest, prefix)
-    for name, command in all_commands(root):
-        assert command in released_flags or not command._get_option_tuples("--hel"), f"{name} accepts abbreviations"
+@pytest.mark.parametrize(("line", "command"), INSTALLED.items())
+def test_an_installed_command_line_runs_its_command(line, command):
+    words = line.split()
+    root = build_parser(words)
+    assert root.parse_args(words).run is find_command(root, command).get_default("run")
+    if command in ("node run", "hsm run"):
+        assert parse_server_command(words) == parse_server_command([*command.split(), *words[-2:]]) is not None
 
 
-@pytest.mark.parametrize("name", sorted({name for interface in RELEASED.values() for name in interface["imports"]}))
+@pytest.mark.parametrize("name", RELEASED["imports"])
 def test_documented_import(name):
     assert pkgutil.resolve_name(name) is not None

@@ -25,7 +25,7 @@ import msgspec
 import trio
 from botocore.exceptions import BotoCoreError, ClientError
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.login import RefusedAtLogIn, log_in
 from keycluster.client.transport import SecureStream, StreamBroken, client_context
 from keycluster.cluster.authorisation.stored_policies import read_new_policy, read_new_trust_policy

@@ -1,6 +1,7 @@
 """The arguments that `keycluster region quorum …` and `keycluster hsm quorum …` share."""
 
 import argparse
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Unpack
 
@@ -14,7 +15,7 @@ APPROVE_DESCRIPTION: Final = (
 
 
 def add_officer_commands(
-    group: "argparse._SubParsersAction[argparse.ArgumentParser]", **approve_traits: Unpack[Traits]
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", *, examples: Sequence[str] = ()
 ) -> None:
     """Adds `new-key` and `approve`, which officers run on their own machines."""
     new_key = offline_command(group, "new-key", "generate an officer's key", "")
@@ -23,7 +24,7 @@ def add_officer_commands(
     )
     _add_key_passphrase(new_key)
     new_key.set_defaults(run=_new_key)
-    approve = offline_command(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION, **approve_traits)
+    approve = offline_command(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION, examples=examples)
     approve.add_argument("request", type=Path, metavar="REQUEST", help="the request's file")
     approve.add_argument("--key-file", dest="key", type=Path, required=True, metavar="FILE", help="your private key")
     _add_key_passphrase(approve)

@@ -154,7 +154,7 @@ class DevHsms:
     def _start_node(self, node: DevHsm) -> None:
         path = self._node_folder(node) / "node.toml"
         write_private(path, write_hsm_config(self._config(node)))
-        self._pids[node.id] = self._processes.start(self._name(node.id), "hsm", "node", config=path)
+        self._pids[node.id] = self._processes.start(self._name(node.id), "hsm", "run", config=path)
 
     async def _until_it_serves(self, node: DevHsm, *, joining: str = "") -> None:
         """Waits until the node serves, or only waits for `joining` to finish an interrupted join.

@@ -373,7 +373,7 @@ class Dev:
             await inside.start(self._run_inside, config, folder / "node.toml")
             return
         name = self._name(region, node.id)
-        self._pids[region, node.id] = self._processes.start(name, "node", config=folder / "node.toml")
+        self._pids[region, node.id] = self._processes.start(name, "node", "run", config=folder / "node.toml")
 
     async def _run_inside(
         self, config: NodeConfig, file: Path, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED

@@ -1,4 +1,4 @@
-"""The commands for signatures and MACs: `keycluster data sign`, `verify`, `mac` and `public-key`.
+"""The commands for signatures and MACs: `keycluster data sign`, `verify`, `mac` and `key public-key`.
 
 The default algorithm depends on the key, which takes an extra request to look up. --algorithm skips that request, so
 that a caller needs only the permission to sign. ML-DSA always needs the public key.

@@ -41,10 +41,10 @@ def test_cpu_time_of_a_call(tmp_path: Path) -> None:
             return cpu_seconds_of_children() - before
 
         call(ROOT, "key create --alias alias/app")
-        encrypt = "encrypt --key alias/app"
+        encrypt = "data encrypt --key alias/app"
         inputs = {
             encrypt: b"secret",
-            "decrypt": call(ROOT, encrypt, b"secret"),
+            "data decrypt": call(ROOT, encrypt, b"secret"),
             "key list": b"",
             "status": b"",
             "--help": b"",

@@ -51,7 +51,9 @@ def test_at_half_of_its_capacity_a_node_answers_evenly(tmp_path: Path) -> None:
         rate = trio.run(capacity, one) / 2
         load = ["--endpoints", str(one.endpoints_file), "--rate", f"{rate:.0f}", "--seconds", str(SECONDS), "--json"]
         syncs = beside.submit(bare_syncs, tmp_path / "syncs")
-        done = subprocess.run([sys.executable, "-m", "keycluster", "bench", *load], capture_output=True, check=False)
+        done = subprocess.run(
+            [sys.executable, "-m", "keycluster", "test", "bench", *load], capture_output=True, check=False
+        )
     assert done.returncode == 0, done.stderr
     latency = json.loads(done.stdout)["latency_ms"]
     print(f"\n{rate:,.0f} calls a second for {SECONDS} s, in ms: {latency}\nbare syncs beside them: {syncs.result()}")

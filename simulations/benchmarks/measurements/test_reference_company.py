@@ -23,7 +23,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.client.endpoints import Credentials, read_endpoints
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import read_endpoints
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.identity_machine import trust_policy
 from tests.support.integrations.minio import Minio, minio_server, use_variables

@@ -49,13 +49,13 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         check_objects()
 
         # While a runs 0.2.0, no revocation is written, although b has a's report of the newer release.
-        [listed] = cluster.officer(NEW, "kmip-certs", "list")["Certificates"]
+        [listed] = cluster.officer(NEW, "kmip-cert", "list")["Certificates"]
         assert (
-            "a must first run release 0.3.0" in cluster.officer(NEW, "kmip-certs", "revoke", listed["Serial"])["error"]
+            "a must first run release 0.3.0" in cluster.officer(NEW, "kmip-cert", "revoke", listed["Serial"])["error"]
         )
-        assert "there is no KMIP client" in cluster.officer(NEW, "users", "delete", "kmip/g/app")["error"]
-        assert not cluster.officer(NEW, "users", "delete", "kmip/g/app", "--force")["CertificatesRevoked"]
-        assert "stays shut out" in cluster.officer(NEW, "users", "set", "kmip/g/app")["error"]
+        assert "there is no KMIP client" in cluster.officer(NEW, "service-user", "delete", "kmip/g/app")["error"]
+        assert not cluster.officer(NEW, "service-user", "delete", "kmip/g/app", "--force")["CertificatesRevoked"]
+        assert "stays shut out" in cluster.officer(NEW, "service-user", "set", "kmip/g/app")["error"]
         assert cluster.refusals(stolen, uids[0]) == {DENIED}
         assert cluster.refusals(cluster.certify(NEW, "g/new", "new"), uids[0]) == {""}
         assert len(cluster.officer(old, "keys", "list")["Keys"]) == 1
@@ -80,7 +80,7 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         replacement = cluster.certify(NEW, "g/app", "replacement")
         assert cluster.officer(old, "users", "set", "kmip/g/app")["Missing"] == []
         assert (cluster.refusals(stolen, uids[0]), cluster.refusals(replacement, uids[0])) == ({DENIED}, {""})
-        assert cluster.officer(NEW, "kmip-certs", "revoke", listed["Serial"])["Missing"] == []
+        assert cluster.officer(NEW, "kmip-cert", "revoke", listed["Serial"])["Missing"] == []
         assert cluster.refusals(db, uids[0]) == {DENIED}
 
         # A member of 0.2.0 that joins now would ignore the revocations, so it gets no records.

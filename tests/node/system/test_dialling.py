@@ -11,7 +11,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient, SyncKeyClient
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.errors import NodeNotTrusted, NodesUnreachable
 from keycluster.client.hsm.connection import Connection, ConnectionLost
 from keycluster.client.transport import SecureStream, StreamBroken

@@ -1,4 +1,4 @@
-"""`keycluster bench --emulators` measures the installed emulators, and names the missing ones."""
+"""`keycluster test bench --emulators` measures the installed emulators, and names the missing ones."""
 
 import json
 import sys
@@ -10,7 +10,7 @@ from keycluster.node.system.resources import usable_cores
 from keycluster.simulations.benchmarks import emulators
 from keycluster.simulations.benchmarks.emulators import ONE_PROCESS, Emulator
 
-QUICKLY = ["bench", "--emulators", "--seconds", "0.2", "--rounds", "1"]
+QUICKLY = ["test", "bench", "--emulators", "--seconds", "0.2", "--rounds", "1"]
 
 
 @pytest.mark.nightly

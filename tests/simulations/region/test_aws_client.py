@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import UnrecognizedClientException

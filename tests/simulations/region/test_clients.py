@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.errors import NodesUnreachable
 from keycluster.client.transport import StreamBroken
 from keycluster.cluster.wire import operations as wire

@@ -1,4 +1,4 @@
-"""Compares `keycluster usage`, over months of a simulated region's trail, with its clients' own counts."""
+"""Compares `keycluster audit usage`, over months of a simulated region's trail, with its clients' own counts."""
 
 import json
 import random
@@ -14,7 +14,7 @@ import trio
 
 from keycluster.cli.audit import usage_sources
 from keycluster.cli.main import main
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
@@ -267,7 +267,7 @@ def test_a_month_is_what_clients_counted(
     customers = in_region(body)
     monkeypatch.setattr(usage_sources, "datetime", Later)
     for account, customer in customers.items():
-        assert main(["usage", *map(str, folders), "--account", account, "--month", MONTH, "--json"]) == 0
+        assert main(["audit", "usage", *map(str, folders), "--account", account, "--month", MONTH, "--json"]) == 0
         usage = json.loads(capsys.readouterr().out)
         counted = {(one["key"] or "", one["operation"]): (one["calls"], one["refused"]) for one in usage["calls"]}
         assert counted == {used: (calls, customer.refused[used]) for used, calls in customer.calls.items()}

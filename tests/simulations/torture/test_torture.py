@@ -1,4 +1,4 @@
-"""`keycluster torture` on real processes: it injects faults, finds violations, and leaves nothing behind."""
+"""`keycluster test torture` on real processes: it injects faults, finds violations, and leaves nothing behind."""
 
 import json
 import os
@@ -31,7 +31,7 @@ ENDS_S_MAX = 100.0
 @contextmanager
 def _torture(folder: Path, *options: str, path: Path | None = None) -> Iterator["subprocess.Popen[str]"]:
     """Runs the command, and stops it on exit."""
-    with _keycluster("torture", "--dir", str(folder), *options, path=path, cwd=folder.parent) as process:
+    with _keycluster("test", "torture", "--dir", str(folder), *options, path=path, cwd=folder.parent) as process:
         yield process
 
 
@@ -233,7 +233,7 @@ def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
         with _torture(folder, "--time", "1") as process:
             said, told = process.communicate(timeout=ENDS_S_MAX)
         assert (process.returncode, said) == (2, "")
-        assert "is in use by another `keycluster dev` or `torture`" in told
+        assert "is in use by another `keycluster dev` or `keycluster test torture`" in told
         assert dev.poll() is None
         assert sorted(folder.iterdir()) == names
         after = endpoints.stat()

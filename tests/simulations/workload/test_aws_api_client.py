@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.errors import DeadlineExceeded, NodesUnreachable
 from keycluster.cluster.environment import DialError
 from keycluster.cluster.types import SECOND

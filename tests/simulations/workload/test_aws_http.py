@@ -8,7 +8,7 @@ from botocore.credentials import Credentials as BotoCredentials
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import DisabledException

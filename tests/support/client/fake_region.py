@@ -23,7 +23,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire import errors, frames, operations

@@ -24,7 +24,7 @@ def reconfigure(region: DevRegion, node: str, **changes: Any) -> None:
 
 
 def is_ready(region: DevRegion, node: str) -> bool:
-    return main(["ready", "--config", str(config_file(region, node))]) == 0
+    return main(["node", "ready", "--config", str(config_file(region, node))]) == 0
 
 
 def wait_until_ready(region: DevRegion, node: str) -> None:
@@ -35,7 +35,7 @@ def wait_until_ready(region: DevRegion, node: str) -> None:
 def stopped_region(directory: Path, *options: str) -> Iterator[DevRegion]:
     """Yields a region with TLS whose nodes the test starts itself."""
     with dev_region(directory, "--tls", *options) as region:
-        assert main(["ready", "--dir", str(directory)]) == 0
+        assert main(["node", "ready", "--dir", str(directory)]) == 0
         region.stop()
         yield region
 

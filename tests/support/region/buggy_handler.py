@@ -1,6 +1,6 @@
 """Runs `keycluster` with a bug at the end of a command's handler:
 
-PYTHON tests/support/region/buggy_handler.py COMMAND node --config FILE
+PYTHON tests/support/region/buggy_handler.py COMMAND node run --config FILE
 """
 
 import sys

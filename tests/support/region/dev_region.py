@@ -244,18 +244,18 @@ class DevRegion:
     def admit_node(
         self, name: str, az: str, role: str = "voter", *, ports: Ports | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Runs `token` and `join` as in the runbook, without starting the node. If admitted, it appears in `nodes`."""
+        """Joins a node as in the runbook, without starting it. If admitted, it appears in `nodes`."""
         ports = ports or Ports.free()
         folder = self.node_folder(name)
         folder.mkdir(mode=0o700)
         config = folder / "node.toml"
         config.write_text(write_config(_joining_config(name, az, role, folder, ports)))
-        token = self.operate("token", "--az", az, "--role", role)
+        token = self.operate("node", "create-token", "--az", az, "--node-role", role)
         if token.returncode != 0:
             return token
         token_file = self.folder.with_suffix(f".{name}.token")
         token_file.write_text(token.stdout)
-        joined = self.command("join", "--config", str(config), "--token-file", str(token_file))
+        joined = self.command("node", "join", "--config", str(config), "--token-file", str(token_file))
         if joined.returncode == 0:
             self._add_endpoint(
                 {"id": name, "az": az, "role": role, "native": f"{HOST}:{ports.native_told or ports.native}",

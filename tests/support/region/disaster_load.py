@@ -8,7 +8,8 @@ from random import Random
 import trio
 
 from keycluster import KeyClient
-from keycluster.client.endpoints import Credentials, read_endpoints
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import read_endpoints
 from keycluster.client.errors import DeadlineExceeded, NodesUnreachable
 from keycluster.cluster.wire import errors
 from tests.support.region.archived_region import ArchivedRegion

@@ -225,7 +225,7 @@ def custom_key_stores(scene: Scene) -> None:
     new = {"CustomKeyStoreId": kms.create_custom_key_store(**store_request(scene, "second"))["CustomKeyStoreId"]}
     tenant = str(Path(hsm["trust_anchor_file"]).parent)
     officer = ("--tenant", tenant, "--passphrase-file", hsm["officer_password_file"], "--json")
-    told = scene.region.command("hsm", "users", "set", "kmsuser", *officer)
+    told = scene.region.command("hsm", "service-user", "set", "kmsuser", *officer)
     kms.update_custom_key_store(**new, KeyStorePassword=json.loads(told.stdout)["Password"])
     assert connect(scene) == "CONNECTED"
     assert the_store(scene)["CustomKeyStoreName"] == "second"

@@ -93,7 +93,7 @@ class HsmSite:
         self.run(f"register {TENANT} --endpoints {region.endpoints_file}")
         # The region has changed kmsuser's password after the backup, or may have.
         kms.disconnect_custom_key_store(CustomKeyStoreId=store)
-        password = self.run(f"users set kmsuser {TENANT}")["Password"]
+        password = self.run(f"service-user set kmsuser {TENANT}")["Password"]
         kms.update_custom_key_store(CustomKeyStoreId=store, CloudHsmClusterId=cluster, KeyStorePassword=password)
         connect(kms, store)
 

@@ -1,4 +1,4 @@
-"""Runs `keycluster kubernetes-kms`, and calls it with grpcio."""
+"""Runs `keycluster kubernetes run-plugin`, and calls it with grpcio."""
 
 import tempfile
 from contextlib import contextmanager
@@ -20,7 +20,7 @@ class Plugin:
     def start(self):
         self.log.unlink(missing_ok=True)
         self.process = ServerProcess(
-            "kubernetes-kms", "--socket", f"unix://{self.socket}", *self._arguments, log=self.log
+            "kubernetes", "run-plugin", "--socket", f"unix://{self.socket}", *self._arguments, log=self.log
         )
         self.process.wait_for_line("plugin listens")
 

@@ -68,7 +68,9 @@ class Machines:
         return ("--config", str(self.folder / name / "node.toml"))
 
     def init(self, name: str, given: bytes = b"", status: int = 0) -> str:
-        return self.run("init", *self.config(name), "--endpoints", str(self.endpoints), given=given, status=status)
+        return self.run(
+            "region", "init", *self.config(name), "--endpoints", str(self.endpoints), given=given, status=status
+        )
 
     def start(self, name: str, given: bytes = b"", *, under: Sequence[str] = (), program=THIS_CHECKOUT) -> None:
         """Starts the node with `given` as its standard input. `under` is a wrapper command."""

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from keycluster import SyncKeyClient
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.cluster.wire.operations import DecryptRequest, EncryptRequest, GenerateDataKeyRequest
 from keycluster.node.identity.session_token import is_temporary, session_token
 from keycluster.simulations.benchmarks.light import Connection, connect, count_frame_replies, count_http_responses

@@ -1,6 +1,6 @@
 """Runs `keycluster` with a log that keeps few entries, so that a member needs a snapshot after it missed some hundred:
 
-    PYTHON tests/support/region/short_log.py node --config FILE
+    PYTHON tests/support/region/short_log.py node run --config FILE
 
 Works with the released version too.
 """

@@ -13,7 +13,8 @@ from itertools import count
 from pathlib import Path
 from uuid import uuid4
 
-from keycluster.client.endpoints import Credentials, read_endpoints
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.schema.limits import ON_DEMAND_ROTATIONS_MAX
 from keycluster.cluster.types import ClusterTime
 from tests.support.identity_machine import trust_policy, web_trust_policy
@@ -260,7 +261,7 @@ def custom_key_store(caller: Caller) -> Iterator[None]:
             ask("DeleteCustomKeyStore", **store)
         anchor = Path(hsm["trust_anchor_file"])
         officer = ("--tenant", str(anchor.parent), "--passphrase-file", hsm["officer_password_file"], "--json")
-        reset = caller.region.command("hsm", "users", "set", "kmsuser", *officer)
+        reset = caller.region.command("hsm", "service-user", "set", "kmsuser", *officer)
         created = ask(
             "CreateCustomKeyStore",
             CustomKeyStoreName="soak",

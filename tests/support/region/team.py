@@ -15,7 +15,8 @@ from typing import Any
 import trio
 
 from keycluster import KeyClient, errors
-from keycluster.client.endpoints import Credentials, read_endpoints
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import read_endpoints
 from keycluster.client.key_client import RegionOperations
 from tests.support.region.dev_region import DevRegion
 

@@ -9,7 +9,7 @@ import trio
 
 from keycluster import KeyClient, SyncKeyClient, read_endpoints
 from keycluster.cli.dev.links import link_regions
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 

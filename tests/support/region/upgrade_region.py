@@ -1,4 +1,4 @@
-"""A region of separate `keycluster node` processes, each running a released version or the current code."""
+"""A region of separate `keycluster node run` processes, each running a released version or the current code."""
 
 import json
 import os
@@ -35,6 +35,13 @@ ENTRIES_MISSED = KEPT_LONGEST + 64
 ROWS_MAX = 1_000_000
 ENTRIES_BYTES_MAX = 1 << 30
 HERE = Path(__file__).parent
+BEFORE_0_4 = {
+    ("region", "init"): "init",
+    ("node", "create-token"): "token",
+    ("node", "join"): "join",
+    ("node", "remove"): "remove",
+}
+"""How releases before 0.4.0 spell commands."""
 
 
 class Release(StrEnum):
@@ -111,6 +118,8 @@ class UpgradeRegion:
 
     def run(self, release: Release, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command to completion."""
+        if release in (Release.FIRST, Release.SECOND, Release.THIRD) and words[:2] in BEFORE_0_4:
+            words = (BEFORE_0_4[words[:2]], *words[2:])
         return subprocess.run(
             [release.python, "-m", "keycluster", *words],
             input=given,
@@ -124,12 +133,12 @@ class UpgradeRegion:
 
     def token(self, release: Release, name: str) -> str:
         """Issues a join token for the node."""
-        return succeeded(self.run(release, "token", "--az", f"room-{name}"))
+        return succeeded(self.run(release, "node", "create-token", "--az", f"room-{name}"))
 
     async def found(self, release: Release, first: str, *others: str) -> None:
         """Founds a region of these nodes. Returns once all of them vote."""
         self.configure(first)
-        succeeded(self.run(release, "init", *self.config(first), "--endpoints", str(self.endpoints)))
+        succeeded(self.run(release, "region", "init", *self.config(first), "--endpoints", str(self.endpoints)))
         self.start(first, release)
         await self.until_serves(first)
         for name in others:
@@ -139,13 +148,13 @@ class UpgradeRegion:
 
     async def join(self, name: str, release: Release, token: str) -> None:
         """Joins and starts the node. Returns once it votes."""
-        succeeded(self.run(release, "join", *self.config(name), given=token))
+        succeeded(self.run(release, "node", "join", *self.config(name), given=token))
         self.start(name, release)
         await self.until_serves(name)
 
     def remove(self, name: str, release: Release) -> None:
         """Removes the node with that release's CLI, waits for it to exit, and forgets it."""
-        succeeded(self.run(release, "remove", name))
+        succeeded(self.run(release, "node", "remove", name))
         run = self.runs.pop(name)[-1]
         assert run.wait() == 1
         assert "removed" in run.text.splitlines()[-1]

@@ -127,7 +127,7 @@ def check_kmip(region: StoredRegion) -> None:
 
 def check_stored_application_key(region: StoredRegion, name: str = "root") -> None:
     """The stored crypto user's key signs, and its public key is unchanged. Blocking."""
-    printed = region.run(*KEYCLUSTER, "hsm", "key", "csr", name, "--subject", "CN=example.com", *CRYPTO_USER)
+    printed = region.run(*KEYCLUSTER, "hsm", "key", "csr", name, "--subject-name", "CN=example.com", *CRYPTO_USER)
     request = x509.load_pem_x509_csr(printed.encode())
     assert request.is_signature_valid
     assert request.public_key() == load_pem_public_key((region.folder / CUSTODY / f"{name}.pub").read_bytes())

@@ -71,7 +71,8 @@ import pytest
 import trio
 
 from keycluster import Endpoints, KeyClient, errors
-from keycluster.client.endpoints import Credentials, read_endpoints
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import read_endpoints
 from keycluster.node.config import load_config
 from keycluster.node.hsm.config import load_hsm_config
 from tests.support.paths import TESTS

@@ -25,6 +25,7 @@ spec:
               {{- include "keycluster.container" . | nindent 14 }}
               args:
                 - backup
+                - create
                 - --endpoints=/run/keycluster-backup/endpoints.json
                 - {{ printf "--to=%s" ($backup.bucket | default "/var/lib/keycluster-backup") | quote }}
                 - --keep={{ int $backup.keep }}

@@ -46,7 +46,7 @@ spec:
       {{- end }}
       initContainers:
         - name: init
-          args: [kubernetes-init, --settings, /run/keycluster-config/settings.json, --pod, $(POD), --host, $(HOST)]
+          args: [kubernetes, init-pod, --settings, /run/keycluster-config/settings.json, --pod, $(POD), --host, $(HOST)]
           {{- $env := list
             (dict "name" "POD" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name")))
             (dict "name" "HOST" "valueFrom" (dict "fieldRef" (dict "fieldPath" "spec.nodeName"))) }}
@@ -59,7 +59,7 @@ spec:
           {{- include "keycluster.nodeContainer" (dict "root" .) | nindent 10 }}
       containers:
         - name: node
-          args: [node, --config, /run/keycluster/node.toml]
+          args: [node, run, --config, /run/keycluster/node.toml]
           {{- $env = list (dict "name" "KEYCLUSTER_ENDPOINTS" "value" "/run/keycluster-operator/endpoints.json") }}
           {{- $mounts = dict "operator" "/run/keycluster-operator" }}
           {{- include "keycluster.nodeContainer" (dict "root" . "env" $env "mounts" $mounts) | nindent 10 }}

@@ -92,7 +92,7 @@ async def test_a_key_is_generated_certified_shared_and_deleted(tmp_path: Path, c
         assert (key["Type"], key["Usage"], key["Owner"]) == ("p-256", ["sign"], "web")
         assert "exists already" in await shell.user("web", "key generate tls --type p-256", 1)
         assert "can only sign and derive" in await shell.user("web", "key generate x --type p-256 --usage encrypt", 1)
-        await shell.user("web", "key csr tls --subject CN=example.com --san example.com --san ::1 --out tls.csr")
+        await shell.user("web", "key csr tls --subject-name CN=example.com --san example.com --san ::1 --out tls.csr")
         request = x509.load_pem_x509_csr(read("tls.csr"))
         assert request.is_signature_valid
         assert len(request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value) == 2
@@ -157,7 +157,7 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
             ("key import root --in aes.bin --aes --id xyz", "--id takes"),
             ("key import root --in rsa.pem --hmac", "has 1 to 64"),
             ("key generate root --type p-256 --mechanism CKM_AES_CBC", "no mechanism 'CKM_AES_CBC'"),
-            ("key csr root --subject /CN=root", "not a valid subject"),
+            ("key csr root --subject-name /CN=root", "not a valid subject"),
         ):
             assert message in await shell.user("ca", line, 1)
         assert "is not an HSM credentials file" in await shell._run("key list --credentials rsa.pem", 1)
@@ -166,7 +166,7 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
         await shell.user("ca", "key sign root --in ed.der --out signature --pss --hash sha384")
         pss = padding.PSS(padding.MGF1(SHA384()), padding.PSS.DIGEST_LENGTH)
         private_key.public_key().verify(read("signature"), read("ed.der"), pss, SHA384())
-        request = (await shell.user("ca", "key csr root --subject CN=root"))["Request"]
+        request = (await shell.user("ca", "key csr root --subject-name CN=root"))["Request"]
         assert x509.load_pem_x509_csr(request.encode()).is_signature_valid
         data = await shell.user("ca", "key import data --in aes.bin --aes")
         assert "is an AES key" in await shell.user("ca", "key public-key data", 1)

@@ -200,7 +200,7 @@ async def test_backup_and_restore(tmp_path, hsm):
             before = read(name)
             assert "exists" in await hsm(f"backup create {name} {TENANT}", 1)
             assert read(name) == before
-        await hsm(f"users set kmsuser --password-file passphrase {TENANT}")
+        await hsm(f"service-user set kmsuser --password-file passphrase {TENANT}")
         write("new.toml", CONFIG.format(name="new", address=free_address()))
         one, two = "--shares-file shares/share-1.txt", "--shares-file shares/share-3.txt"
         assert "still running on hsm-a" in await hsm(f"restore one --config new.toml {one} {two} {TENANT}", 1)
@@ -276,7 +276,7 @@ async def test_rotation_and_restores_around_it(tmp_path, hsm, monkeypatch):
         printed = await hsm(f"{rotate} {confirm} --renewal-days 30", 1)
         assert all(text in printed for text in ("rotation 1 is complete", "hsm-c lacks", "kmip/db", "stay exposed"))
         assert "passphrase doesn't open" in await hsm(f"status {TENANT}", 1)
-        assert "retired this tenant" in await hsm("users list --tenant copy --passphrase-file passphrase", 1)
+        assert "retired this tenant" in await hsm("service-user list --tenant copy --passphrase-file passphrase", 1)
         await cluster.start(2)
         await cluster.until_all_serve()
         current = "--tenant tenant --passphrase-file next"
@@ -347,16 +347,16 @@ async def test_officers_approve_through_files(tmp_path, hsm, monkeypatch):
             if before is not None:
                 await before(request)
             for name in names:
-                await hsm(f"quorum approve {request} --key {name}.key --passphrase-file passphrase --yes")
+                await hsm(f"quorum approve {request} --key-file {name}.key --passphrase-file passphrase --yes")
 
     async def make_mistakes(request):
         approve = f"quorum approve {request} --passphrase-file passphrase"
-        assert "give --yes" in await hsm(f"{approve} --key alice.key", 2)
-        assert "belongs to no officer" in await hsm(f"{approve} --key dave.key --yes", 1)
-        assert "not a private key" in await hsm(f"{approve} --key alice.key.pub --yes", 1)
-        assert "exists" in await hsm(f"{approve} --key alice.key --yes --out alice.key", 1)
-        assert "is not an approval request" in await hsm("quorum approve passphrase --key alice.key", 1)
-        await hsm(f"{approve} --key alice.key --yes --out kept")
+        assert "give --yes" in await hsm(f"{approve} --key-file alice.key", 2)
+        assert "belongs to no officer" in await hsm(f"{approve} --key-file dave.key --yes", 1)
+        assert "not a private key" in await hsm(f"{approve} --key-file alice.key.pub --yes", 1)
+        assert "exists" in await hsm(f"{approve} --key-file alice.key --yes --out alice.key", 1)
+        assert "is not an approval request" in await hsm("quorum approve passphrase --key-file alice.key", 1)
+        await hsm(f"{approve} --key-file alice.key --yes --out kept")
 
     async with hsm_cluster(tmp_path / "members", azs=("a",)) as cluster:
         create_tenant_directory(cluster)
@@ -368,12 +368,12 @@ async def test_officers_approve_through_files(tmp_path, hsm, monkeypatch):
         assert "not a P-256 public key" in await hsm(f"{change} 2 --officer dave=dave.key {TENANT}", 1)
         await approved(f"{change} 2", "alice", "bob", before=make_mistakes)
         assert files("inbox/*") == []
-        assert "2 of alice, bob: run it with --approvals DIR" in await hsm(f"users delete kmsuser {TENANT}", 1)
-        assert "--approvals DIR" in await hsm(f"kmip-client db --out db {TENANT}", 1)
+        assert "2 of alice, bob: run it with --approvals DIR" in await hsm(f"service-user delete kmsuser {TENANT}", 1)
+        assert "--approvals DIR" in await hsm(f"kmip-cert issue db --out db {TENANT}", 1)
         assert "--approvals DIR" in await hsm(f"backup new-key --shares-to shares {TENANT}", 1)
         assert files("db") == files("shares") == []
         shutil.copy("kept", "inbox/replayed.approval")
-        await approved("users delete kmsuser", "bob", "alice")
+        await approved("service-user delete kmsuser", "bob", "alice")
         assert "replayed.approval: the approval by alice is for another command" in hsm.transcript
         assert cluster.running[0].users.find("kmsuser") is None
         assert "alice, bob: delete the user" in await hsm(f"log {TENANT}")

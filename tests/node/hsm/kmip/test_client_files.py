@@ -37,7 +37,7 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 @pytest.mark.real_argon2
 def test_a_client_gets_its_files(tenant: list[str], tmp_path: Path) -> None:
-    command = ["kmip-client", "payments/db1", *tenant, "--out", str(tmp_path / "db1"), "--json"]
+    command = ["kmip-cert", "issue", "payments/db1", *tenant, "--out", str(tmp_path / "db1"), "--json"]
     made = json.loads(run(*command).stdout)
     assert (made["Client"], made["SeesObjectsOf"]) == ("kmip/payments/db1", "payments")
     context = Files(made["Certificate"], made["Key"], made["Ca"]).context()

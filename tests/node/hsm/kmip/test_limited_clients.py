@@ -19,7 +19,7 @@ PASSPHRASE = "correct horse battery"
 
 
 def issue(folder, operations):
-    command = [sys.executable, "-m", "keycluster", "hsm", "kmip-client", "db/reader", "--operations", operations]
+    command = [sys.executable, "-m", "keycluster", "hsm", "kmip-cert", "issue", "db/reader", "--operations", operations]
     command += ["--tenant", "tenant", "--passphrase-file", "passphrase", "--out", str(folder / "reader"), "--json"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False, timeout=60)
     return json.loads(done.stdout or done.stderr)

@@ -48,7 +48,7 @@ def begin(folder: Path) -> dict[str, str]:
 def test_an_officer_makes_a_cluster_and_ends_it(tmp_path: Path) -> None:
     made = begin(tmp_path)
     with node(tmp_path, "a"):
-        assert [user["Name"] for user in officer(tmp_path, "users", "list")["Users"]] == ["kmsuser"]
+        assert [user["Name"] for user in officer(tmp_path, "service-user", "list")["Users"]] == ["kmsuser"]
         assert "respond: a;" in officer(tmp_path, "zeroise", "--cluster", made["ClusterId"], "--dry-run")["Target"]
         assert officer(tmp_path, "zeroise", "--cluster", made["ClusterId"]) == {"Zeroised": ["a"], "Left": []}
 
@@ -64,11 +64,11 @@ def test_an_officer_runs_a_cluster_from_the_command_line(tmp_path: Path) -> None
         assert "holds an HSM node already" in officer(tmp_path, "join", "--config", "b.toml", status=1)["error"]
         with node(tmp_path, "b"):
             wait_for(lambda: not any(m["Trouble"] for m in json.loads(status(tmp_path))["Members"]))
-            assert officer(tmp_path, "users", "set", "app")["Missing"] == []
-            assert [user["Name"] for user in officer(tmp_path, "users", "list")["Users"]] == ["app", "kmsuser"]
-            assert officer(tmp_path, "users", "delete", "app")["Missing"] == []
-            assert officer(tmp_path, "keys", "list") == {"Keys": [], "Missing": []}
-            assert "is not a key name" in officer(tmp_path, "keys", "delete", "x", status=1)["error"]
+            assert officer(tmp_path, "service-user", "set", "app")["Missing"] == []
+            assert [user["Name"] for user in officer(tmp_path, "service-user", "list")["Users"]] == ["app", "kmsuser"]
+            assert officer(tmp_path, "service-user", "delete", "app")["Missing"] == []
+            assert officer(tmp_path, "cluster-key", "list") == {"Keys": [], "Missing": []}
+            assert "is not a key name" in officer(tmp_path, "cluster-key", "delete", "x", status=1)["error"]
             assert {"SetPassword", "DeleteUser"} <= {entry["operation"] for entry in officer(tmp_path, "log", "a")}
             assert officer(tmp_path, "remove", "b") == {"Node": "b", "Missing": []}
         assert "nothing was done" in officer(tmp_path, "zeroise", "--cluster", "cluster-x", status=1)["error"]

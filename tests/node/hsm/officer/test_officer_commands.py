@@ -41,35 +41,35 @@ async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_
         csr = tmp_path / "db.csr"
         csr.write_text(request.public_bytes(Encoding.PEM).decode(), encoding="utf-16", newline="\r\n")
         (tmp_path / "db.key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-        made = await officer.run("kmip-client", "pay/db", "--csr", str(csr), "--out", str(tmp_path / "second"))
+        made = await officer.run("kmip-cert", "issue", "pay/db", "--csr", str(csr), "--out", str(tmp_path / "second"))
         assert sorted(path.name for path in (tmp_path / "second").iterdir()) == ["ca.pem", "client.pem"]
         second = Files(made["Certificate"], str(tmp_path / "db.key"), made["Ca"])
 
-        assert "there is no certificate 1234" in await officer.run("kmip-certs", "revoke", "12:34", status=1)
+        assert "there is no certificate 1234" in await officer.run("kmip-cert", "revoke", "12:34", status=1)
         for words in (
-            ("kmip-certs", "revoke", serial),
-            ("users", "delete", "kmip/pay/db"),
-            ("users", "delete", "kmsuser"),
+            ("kmip-cert", "revoke", serial),
+            ("service-user", "delete", "kmip/pay/db"),
+            ("service-user", "delete", "kmsuser"),
         ):
             assert (await officer.run(*words, "--dry-run"))["DryRun"]
             assert "no" in await officer.run(*words[:2], f"{words[2]}0", "--dry-run", status=1)
         assert await refusals(first) == {""}
-        await officer.run("kmip-certs", "revoke", f"serial=00{serial.upper()}")
+        await officer.run("kmip-cert", "revoke", f"serial=00{serial.upper()}")
         assert (await refusals(first), await refusals(second)) == ({DENIED}, {""})
         assert await officer.states() == {serial: "revoked", made["Serial"]: "valid"}
 
         for name in ("kmip/pay", "kmip/pay/bd"):
-            assert "there is no KMIP client" in await officer.run("users", "delete", name, status=1)
-        assert (await officer.run("users", "delete", "kmip/pay/db"))["CertificatesRevoked"]
+            assert "there is no KMIP client" in await officer.run("service-user", "delete", name, status=1)
+        assert (await officer.run("service-user", "delete", "kmip/pay/db"))["CertificatesRevoked"]
         third, _ = await officer.certify("pay/db", "third")
         assert "is shut out" in officer.stderr
-        await officer.run("users", "set", "kmip/pay/db")
+        await officer.run("service-user", "set", "kmip/pay/db")
         assert [await refusals(files) for files in (never_seen, second, third)] == [{DENIED}, {DENIED}, {""}]
         assert sorted((await officer.states()).values()) == ["revoked"] * 3 + ["valid"]
 
-        bad = await officer.run("kmip-client", "x", "--csr", second.key, "--out", str(tmp_path / "x"), status=1)
+        bad = await officer.run("kmip-cert", "issue", "x", "--csr", second.key, "--out", str(tmp_path / "x"), status=1)
         assert "not a certificate signing request" in bad
-        assert "too long" in await officer.run("kmip-client", "x" * 60, "--out", str(tmp_path / "x"), status=1)
+        assert "too long" in await officer.run("kmip-cert", "issue", "x" * 60, "--out", str(tmp_path / "x"), status=1)
 
 
 @pytest.mark.slow
@@ -79,15 +79,15 @@ async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
         hsm, key = officer.cluster.hsm, bytes(range(16))
         async with hsm.link(0) as link:
             await link.ask(MakeKey(key), KeyMade)
-        assert "there is no key" in await officer.run("keys", "delete", "0" * 32, status=1)
-        assert "there is no key" in await officer.run("keys", "delete", "0" * 32, "--dry-run", status=1)
-        [listed] = (await officer.run("keys", "list"))["Keys"]
-        assert "0 encryptions" in (await officer.run("keys", "delete", listed["Key"], "--dry-run"))["Target"]
+        assert "there is no key" in await officer.run("cluster-key", "delete", "0" * 32, status=1)
+        assert "there is no key" in await officer.run("cluster-key", "delete", "0" * 32, "--dry-run", status=1)
+        [listed] = (await officer.run("cluster-key", "list"))["Keys"]
+        assert "0 encryptions" in (await officer.run("cluster-key", "delete", listed["Key"], "--dry-run"))["Target"]
         await hsm.stop(0)
         await hsm.stop(1)
-        assert "no member responds" in await officer.run("users", "list", status=1)
+        assert "no member responds" in await officer.run("service-user", "list", status=1)
         await hsm.start(1)
-        for group, count in (("users", 1), ("keys", 1), ("kmip-certs", 0)):
+        for group, count in (("service-user", 1), ("cluster-key", 1), ("kmip-cert", 0)):
             listed, missing = (await officer.run(group, "list")).values()
             assert (len(listed), missing) == (count, ["hsm-a"])
             assert "hsm-a is missing" in officer.stderr
@@ -106,7 +106,7 @@ async def test_a_password_that_cant_be_shown_is_revoked(desk) -> None:
     async with desk() as officer:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(sys, "stdout", stdout := FullDisk())
-            assert "has been revoked" in await officer.run("users", "set", "kmsuser", status=1)
+            assert "has been revoked" in await officer.run("service-user", "set", "kmsuser", status=1)
         officer.cluster.hsm.password = stdout.password
         with pytest.raises(Exception, match="the password is wrong"):
             async with officer.cluster.hsm.link(0):

@@ -35,8 +35,8 @@ class Desk:
         return json.loads(self.stderr.splitlines()[-1])["error"]
 
     async def certify(self, name: str, out: str) -> tuple[Files, str]:
-        made = await self.run("kmip-client", name, "--out", str(self.folder / out))
+        made = await self.run("kmip-cert", "issue", name, "--out", str(self.folder / out))
         return Files(made["Certificate"], made["Key"], made["Ca"]), made["Serial"]
 
     async def states(self) -> dict[str, str]:
-        return {each["Serial"]: each["State"] for each in (await self.run("kmip-certs", "list"))["Certificates"]}
+        return {each["Serial"]: each["State"] for each in (await self.run("kmip-cert", "list"))["Certificates"]}

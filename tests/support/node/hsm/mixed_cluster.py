@@ -36,7 +36,8 @@ class MixedCluster:
         return json.loads(done.stdout or done.stderr)
 
     def certify(self, python: Path, name: str, out: str, *options: str) -> Files:
-        made = self.officer(python, "kmip-client", name, "--out", str(self.folder / out), *options)
+        issue = ("kmip-cert", "issue") if python == NEW else ("kmip-client",)  # Before 0.4.0, only the latter exists.
+        made = self.officer(python, *issue, name, "--out", str(self.folder / out), *options)
         return Files(made["Certificate"], made["Key"], made["Ca"])
 
     def stop(self, name: str) -> None:

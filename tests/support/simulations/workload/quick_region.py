@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from keycluster.client.endpoints import Credentials
+from keycluster.client.credentials import Credentials
 from keycluster.client.environment import REAL
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire

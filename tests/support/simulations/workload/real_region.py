@@ -10,7 +10,8 @@ import trio
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_der_x509_certificate
 
-from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress, split_address
+from keycluster.client.credentials import Credentials
+from keycluster.client.endpoints import Endpoints, NodeAddress, split_address
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import DialError
